@@ -20,3 +20,13 @@ class _Checksum(Protocol):
 crc32c: _Checksum = _implementation.crc32c
 """CRC32C (Castagnoli) of `data`, continued from `seed`. The C function itself: several are made for every command.
 `google-crc32c` is as fast."""
+
+LOOKED_AT_AGAIN_BYTES = 64 << 10
+
+
+def changed(payload: Payload, crc: int) -> bool:
+    """Whether a payload in memory is no longer what it was when it came in. Its CRC was checked then, and its bytes are
+    never written again, so only a fault of the memory can be found here. Long payloads pass: their CRC would cost more
+    than writing them to the log (docs/adr/0026)."""
+    size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
+    return size <= LOOKED_AT_AGAIN_BYTES and crc32c(payload) != crc

@@ -19,9 +19,11 @@ The contract between core and host (docs/internals/architecture.md):
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import IntEnum
 from typing import Protocol, TypeAlias
+
+from paramserver.consensus.core.dataclass import dataclass
 
 GroupId: TypeAlias = int
 """A consensus group; 0 is the catalogue."""

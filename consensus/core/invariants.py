@@ -19,10 +19,11 @@ and between two starts of a replica neither its term nor its commit index ever f
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Protocol, TypeAlias
 
 from paramserver.consensus.core.configuration import decode_configuration
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind, GroupId, ReplicaId, Role, Status
 

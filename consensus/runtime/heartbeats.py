@@ -22,8 +22,9 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Heartbeat, HeartbeatResponse, NodeId
 from paramserver.consensus.transport.interface import (
     ROWS_MAX,

@@ -9,9 +9,9 @@ every callback comes on the host's thread (the event loop; the simulator's only 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar, runtime_checkable
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, Entry, GroupId, Payload, ReplicaId
 from paramserver.consensus.storage.interface import GroupAppend
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from itertools import takewhile
 from typing import TypeAlias
 
-from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.checksum import changed
 from paramserver.consensus.core.configuration import decode_configuration
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind, GroupId, Payload, SnapshotMeta
 from paramserver.consensus.core.raft.log import size_of
@@ -150,7 +150,7 @@ class MachineHost:
     def _apply(self, entry: Entry, results: list[Applied]) -> None:
         if entry.index != self._index + 1:
             raise InvariantViolated(f"group {self._group}: entry {entry.index} can't follow {self._index}")
-        if crc32c(entry.payload) != entry.crc:
+        if changed(entry.payload, entry.crc):
             raise InvariantViolated(f"group {self._group}: payload of committed entry {entry.index} is damaged")
         if entry.kind is EntryKind.NORMAL:
             results.append(Applied(entry.term, entry.index, self._machine.apply(entry)))

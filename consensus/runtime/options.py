@@ -5,8 +5,9 @@ Owns `RuntimeOptions`. Invariant: what `validate` finds no problem in can be use
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.raft.config import RaftConfig
 
 MIB = 1 << 20

@@ -9,8 +9,8 @@ has that order.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.runtime.group import GroupHandle
 from paramserver.consensus.runtime.interface import TransferOutcome, Transferred

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import TypeVar
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Clock, LogWriter, WorkerThreads
 from paramserver.consensus.runtime.options import RuntimeOptions

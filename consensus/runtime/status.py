@@ -6,8 +6,8 @@ Invariant: it belongs to one moment, and never changes. Must not know: how a rep
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, Status
 
 

@@ -20,9 +20,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Entry, GroupId
 from paramserver.consensus.runtime.flush_queue import DeferredSync, FlushQueue, Waiting
 from paramserver.consensus.runtime.node import NodeRuntime

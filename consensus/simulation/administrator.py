@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from paramserver.consensus.core.configuration import members_of, next_replica_of
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import (
     Configuration,
     GroupId,

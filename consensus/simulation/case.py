@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 from paramserver.consensus.simulation.cluster import SimulationOptions, small_runtime_options
 from paramserver.consensus.simulation.faults import Fault

@@ -8,8 +8,9 @@ the event that broke it. Must not know: how replicas work inside.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import (
     AppendResponse,
     GroupId,

@@ -16,9 +16,10 @@ import random
 import traceback
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Protocol
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId, Role
 from paramserver.consensus.core.raft import RaftCore
 from paramserver.consensus.core.raft.config import RaftConfig

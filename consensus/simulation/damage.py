@@ -8,8 +8,8 @@ randomness damages the same bytes. Must not know: which nodes may be damaged, gr
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.wal.batches import BadBatch, read_batch
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path

@@ -7,9 +7,9 @@ carried out and undone (fault_injector.py).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 
 

@@ -7,8 +7,9 @@ for stands before it; the histories are linearizable. Must not know: clients, re
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.ledger import Ledger

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
 from enum import IntEnum
 
 import xxhash
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Entry, Payload
 
 _COMMAND = struct.Struct("<IIBq")

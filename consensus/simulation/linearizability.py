@@ -14,9 +14,10 @@ different objects are checked apart, which is sound (linearizability is local). 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Protocol, TypeAlias
+
+from paramserver.consensus.core.dataclass import dataclass
 
 State: TypeAlias = Hashable
 WORK_MAX = 200_000

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Protocol
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, Randomness, ReplicaId
 from paramserver.consensus.runtime.flush_queue import DeferredSync
 from paramserver.consensus.runtime.group import GroupHandle

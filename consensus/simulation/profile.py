@@ -7,8 +7,9 @@ Must not know: who uses it.
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.simulation.schedule import MS
 
 

@@ -5,8 +5,9 @@ Owns `Report`. Must not know: how the run went about it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.simulation.errors import Violated
 
 

@@ -8,10 +8,10 @@ Invariant: a replica never changes its node. Must not know: how replicas work, f
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from paramserver.consensus.core.configuration import members_of
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.simulation.quorums import minority_at_most
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.faults import last_end_ms
 from paramserver.consensus.simulation.report import Report

@@ -5,7 +5,9 @@ Owns: names, units, defaults, and which combinations make sense. Must not know: 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import fields
+
+from paramserver.consensus.core.dataclass import dataclass
 
 MIB = 1024 * 1024
 

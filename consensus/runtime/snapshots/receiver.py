@@ -11,9 +11,10 @@ know: what the content means, how it is installed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import field
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId, SnapshotMeta
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.storage.errors import SnapshotDamaged, StorageFull

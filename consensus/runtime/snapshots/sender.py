@@ -17,9 +17,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import field
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Core, GroupId, ReplicaId, SnapshotMeta
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.pace import Pace

@@ -21,9 +21,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Core, GroupId, SnapshotMeta
 from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import AppliedBatch, Capture, MachineHost

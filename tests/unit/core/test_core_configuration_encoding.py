@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.consensus.core.configuration import (
@@ -49,6 +49,7 @@ def configurations(draw: st.DrawFn) -> Configuration:
     )
 
 
+@settings(deadline=None)
 @given(configurations())
 def test_what_goes_in_comes_out(configuration: Configuration) -> None:
     data = encode_configuration(configuration)

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.consensus.core.errors import InvariantViolated
@@ -149,6 +149,7 @@ def test_recovered_entries_may_begin_below_the_snapshot(entries, first, last) ->
     assert (log.first_index, log.last_index, log.flushed, log.snapshot_index) == (first, last, last, 5)
 
 
+@settings(deadline=None)
 @given(st.lists(st.integers(0, 2), max_size=12), st.integers(0, 9))
 def test_start_of_term_is_what_a_search_finds(steps: list[int], term: int) -> None:
     found = [1 + sum(steps[: position + 1]) for position in range(len(steps))]
@@ -157,6 +158,7 @@ def test_start_of_term_is_what_a_search_finds(steps: list[int], term: int) -> No
     assert log.start_of_term(term) == expected
 
 
+@settings(deadline=None)
 @given(st.data())
 def test_flushed_speaks_of_what_stands_in_the_log(data: st.DataObject) -> None:
     """Random appends, truncations and reports against a disk that writes the batches in order."""

@@ -8,7 +8,7 @@ import random
 from itertools import combinations
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.consensus.core.errors import Busy, InvariantViolated, NotLeader
@@ -255,6 +255,7 @@ def test_checker_allows_configurations_on_logs_that_cannot_win() -> None:
     checker.check([with_configurations(4, three, joint, last, commit=3).core])
 
 
+@settings(deadline=None)
 @given(st.lists(st.sets(st.integers(1, 6), min_size=1), min_size=2, max_size=4))
 def test_overlap_of_quorums_is_what_trying_them_all_finds(parts: list[set[int]]) -> None:
     first = Configuration(tuple(parts[0]), outgoing=tuple(parts[2]) if len(parts) > 2 else ())

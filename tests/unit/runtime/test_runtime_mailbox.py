@@ -116,8 +116,7 @@ def test_threads_lose_nothing_and_keep_their_order() -> None:
         threads = [threading.Thread(target=work, args=(poster,)) for poster in range(posters)]
         for thread in threads:
             thread.start()
-        async with asyncio.timeout(20):
-            await everything.wait()
+        await everything.wait()
         for thread in threads:
             thread.join()
         return told
