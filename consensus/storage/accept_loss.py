@@ -9,8 +9,8 @@ returns; a refusal changes nothing. Must not know: command lines, other replicas
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, SnapshotMeta
 from paramserver.consensus.storage import clean_shutdown
 from paramserver.consensus.storage.errors import LossRefused, NoSuchGroup, SnapshotDamaged, StorageFailed

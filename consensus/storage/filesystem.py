@@ -72,14 +72,11 @@ class OsFile:
         # the file system's journal.
         zeros = bytes(ZEROS_BYTES)
         for offset in range(0, length, ZEROS_BYTES):
-            self._write_all([memoryview(zeros)[: min(ZEROS_BYTES, length - offset)]], offset)
+            self.pwrite([memoryview(zeros)[: min(ZEROS_BYTES, length - offset)]], offset)
             if (offset + ZEROS_BYTES) % SYNC_BYTES == 0:
                 self.datasync()
 
     def datasync(self) -> None:
-        # The log goes through the page cache and is synced by a call of its own. O_DIRECT would save a quarter of the
-        # log's CPU, RWF_DSYNC (write and sync in one call) at best 10 to 20 % of the call's time; either is a second
-        # way of writing, which the simulated disk and the crash tests would have to know.
         os.fdatasync(self._descriptor)
 
     def close(self) -> None:
@@ -101,9 +98,11 @@ def _rest(buffers: list[Payload], written: int) -> list[Payload]:
 class OsFileSystem:
     """`FileSystem` on Linux."""
 
+    file_type: type[OsFile] = OsFile
+
     def open(self, path: str, *, create: bool = False) -> File:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        return OsFile(RESERVE.open(lambda: os.open(path, flags, 0o600)), path)
+        return self.file_type(RESERVE.open(lambda: os.open(path, flags, 0o600)), path)
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)

@@ -11,11 +11,12 @@ import json
 import os
 import threading
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed, UnknownFormat
 from paramserver.consensus.storage.interface import FileSystem, Identity

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import EntryKind, GroupId, SnapshotMeta
 from paramserver.consensus.storage.errors import SnapshotDamaged, StorageError, StorageFailed, UnknownFormat
 from paramserver.consensus.storage.interface import FileSystem, Identity

@@ -7,9 +7,10 @@ returns, everything written is durable. Must not know: messages, elections, tens
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Protocol
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import (
     Configuration,
     Entry,

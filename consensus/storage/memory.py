@@ -12,8 +12,9 @@ import errno
 import posixpath
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import field
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Payload, Randomness
 from paramserver.consensus.storage.interface import File
 

@@ -5,8 +5,7 @@ Owns `WalOptions`. Invariant: what `validate` accepts can be used as it is. Must
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.storage.wal.batches import ALIGN_BYTES
 
 SEGMENT_BYTES_MIN = 4 * ALIGN_BYTES
@@ -21,8 +20,8 @@ class WalOptions:
     flush_bytes_max: int = 8 << 20
     """Records of one batch. More records make several batches; a larger record is a batch by itself."""
     spare_segments: int = 1
-    """Segment files kept ready, either new and filled with zeros or recycled. If there is none when the log needs the
-    next segment, the log waits until one is made."""
+    """Segment files kept ready, either new and filled with zeros or recycled; when nothing is written, one more. If
+    there is none when the log needs the next segment, the log waits until one is made."""
     retired_segments_max: int = 8
     """Files without live entries that are kept to be recycled; or as many as the log has needed before, if that is
     more, unless the disk is full. The others are removed."""

@@ -15,9 +15,10 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload, SnapshotMeta
 from paramserver.consensus.storage.errors import SnapshotDamaged, StorageFailed, StorageFull, UnknownFormat
 from paramserver.consensus.storage.interface import File, FileSystem

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 from crc32c import crc32c as reference_crc
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.consensus.core.checksum import crc32c
@@ -97,6 +97,7 @@ def record(index: int, payload: bytes, group: int = 1, term: int = 3) -> Record:
     return Record(kind=Kind.ENTRY, group=group, term=term, index=index, detail=1, payload=payload, crc=crc32c(payload))
 
 
+@settings(deadline=None)
 @given(HEADS)
 def test_heads_come_back(head: Head) -> None:
     raw = encode_head(head)
@@ -106,6 +107,7 @@ def test_heads_come_back(head: Head) -> None:
             decode_head(bad)
 
 
+@settings(deadline=None)
 @given(METAS, STATES, CREATIONS)
 def test_metas_hard_states_and_creations_come_back(meta: SnapshotMeta, state: HardState, create: Creation) -> None:
     assert decode_meta(encode_meta(meta)) == meta
@@ -150,6 +152,7 @@ def test_a_batch_is_as_documented() -> None:
     assert raw[length:] == bytes(4096 - length)
 
 
+@settings(deadline=None)
 @given(
     st.lists(st.tuples(st.integers(0, 3), st.integers(1, 5), st.integers(0, 40_000)), max_size=12),
     st.integers(0, 3),

@@ -43,6 +43,17 @@ def test_pushes_are_refused_and_votes_go_on() -> None:
     assert recovery.groups[2].hard_state.term == 4
 
 
+def test_a_disk_without_room_for_one_spare_more_is_not_full() -> None:
+    disk = MemoryFileSystem()
+    wal, _ = open_log(disk)
+    disk.faults.capacity_bytes = disk.used_bytes()
+    wal.idle()
+    wal.prepare()
+    assert disk.faults.fired
+    assert not wal.full
+    wal.write([append(1, 1, 10, size=900)])
+
+
 def test_it_clears_when_space_returns() -> None:
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)

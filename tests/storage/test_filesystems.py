@@ -1,4 +1,4 @@
-"""Both file systems keep the same promises; the one in memory loses what a power cut may lose."""
+"""All file systems keep the same promises; the one in memory loses what a power cut may lose."""
 
 import errno
 import os
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.consensus.storage.direct import DirectFileSystem
 from paramserver.consensus.storage.filesystem import OsFile, OsFileSystem
 from paramserver.consensus.storage.interface import FileSystem
 from paramserver.consensus.storage.memory import MemoryFileSystem, PowerLost
@@ -16,10 +17,12 @@ from paramserver.consensus.storage.wal.wal import Wal
 from tests.storage.logs import IDENTITY, append, indexes, install, span, vote
 
 
-@pytest.fixture(params=["os", "memory"])
+@pytest.fixture(params=["os", "direct", "memory"])
 def folder(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[FileSystem, str]:
     if request.param == "os":
         return OsFileSystem(), str(tmp_path)
+    if request.param == "direct":
+        return DirectFileSystem(), str(tmp_path)
     memory = MemoryFileSystem()
     memory.mkdir("/root")
     return memory, "/root"

@@ -477,6 +477,22 @@ def test_a_log_that_grows_again_makes_no_new_files(disk: MemoryFileSystem, monke
     assert counts[2:] == [counts[1]] * 2
 
 
+def test_a_burst_after_a_rest_makes_no_new_file(disk: MemoryFileSystem) -> None:
+    """Filling one with zeros meanwhile would take half of the disk from it."""
+    wal, _ = open_log(disk)
+    last = 0
+    for _ in range(3):
+        wal.idle()
+        wal.prepare()
+        files, segments = set(segment_files(disk)), wal.segment_count
+        while wal.segment_count == segments:
+            wal.write([append(1, last + 1, last + 10, size=1000)])
+            wal.sync()
+            wal.prepare()
+            last += 10
+        assert set(segment_files(disk)) == files
+
+
 def test_a_log_that_is_long_for_good_reason_is_not_rewritten(disk: MemoryFileSystem) -> None:
     """Only segments beside those that live entries fill count as too many."""
     options = replace(OPTIONS, held_segments_max=4)

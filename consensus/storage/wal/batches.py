@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 
-from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.checksum import changed, crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Payload
 from paramserver.consensus.storage.wal.records import (
@@ -164,7 +164,7 @@ def check_record(record: Record) -> None:
     payload = record.payload
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise InvariantViolated(f"a record of {len(payload)} bytes; the format ends at {PAYLOAD_BYTES_MAX}")
-    if crc32c(payload) != record.crc:
+    if changed(payload, record.crc):
         raise InvariantViolated(
             f"payload of group {record.group} index {record.index} does not match its CRC {record.crc:#010x}: "
             "changed in memory since it was encoded"

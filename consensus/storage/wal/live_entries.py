@@ -11,9 +11,10 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from operator import attrgetter
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import GroupId, HardState, SnapshotMeta
 from paramserver.consensus.storage.interface import Creation

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
 from enum import IntEnum
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Payload
 from paramserver.consensus.storage.errors import UnknownFormat
 
@@ -51,10 +51,9 @@ class Kind(IntEnum):
     """The group's marks are `detail` from now on. If FORGETFUL is one of them, its snapshot and entries are dropped."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Record:
-    """A record to be written; it is never changed. `crc` is the CRC32C of `payload`. The class is not frozen, because
-    one is made for every entry, and a frozen one takes four times as long to make."""
+    """A record to be written. `crc` is the CRC32C of `payload`."""
 
     kind: Kind
     group: int = 0

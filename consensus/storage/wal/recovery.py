@@ -8,9 +8,10 @@ read either. Any other bad batch is a torn tail, and the log ends before it. Mus
 from __future__ import annotations
 
 from collections.abc import Container
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Entry, EntryKind, GroupId
 from paramserver.consensus.storage.errors import IdentityMismatch, LogLost, StorageFailed, UnknownFormat
 from paramserver.consensus.storage.interface import FileSystem, Identity

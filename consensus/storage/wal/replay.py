@@ -14,8 +14,9 @@ Must not know: files, batches.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import EntryKind, GroupId, HardState, SnapshotMeta
 from paramserver.consensus.storage.interface import Creation
 from paramserver.consensus.storage.wal.records import Header, Kind

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Entry, EntryKind, GroupId
 from paramserver.consensus.storage.interface import File, FileSystem
 from paramserver.consensus.storage.patience import patient
@@ -28,7 +28,7 @@ LIVE_SHARE = 4
 """Live entries are written again if they take at most 1/4 of a segment."""
 LITTLE_SHARE = 64
 """If they take at most 1/64, that costs next to nothing, and is done before there are many such segments: each of them
-is one more file to make, to fill with zeros and to keep in the page cache."""
+is one more file to make and to fill with zeros."""
 HELD_IN_VAIN_MAX = 2
 READ_BYTES = 64 << 10
 """Bytes read at a time, because small entries are mostly next to each other."""

@@ -6,8 +6,7 @@ lost something. Must not know: what the records mean for a group.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.storage.wal.batches import (
     BATCH_BODY,
     BadBatch,

@@ -12,8 +12,8 @@ from __future__ import annotations
 import errno
 import re
 import threading
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.descriptors import NO_DESCRIPTOR, is_shortage
 from paramserver.consensus.storage.errors import StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import File, FileSystem
@@ -54,9 +54,9 @@ class Prepared:
 
 
 class SegmentPool:
-    """Keeps `spares_wanted` files of `segment_bytes` and one of `reserve_bytes` ready. Of the files that the log does
-    not need any more, it keeps up to `retired_max` to recycle them; or up to `retired_useful`, if that is more and the
-    disk is not full. The others are deleted."""
+    """Keeps `spares_wanted` files of `segment_bytes`, one more after a `rest`, and one of `reserve_bytes` ready. Of the
+    files that the log does not need any more, it keeps up to `retired_max` to recycle them; or up to `retired_useful`,
+    if that is more and the disk is not full. The others are deleted."""
 
     def __init__(
         self,
@@ -90,6 +90,8 @@ class SegmentPool:
         """There was no space for the last new file. `prepare` resets this when there is some again."""
         self.unprepared = True
         """A file was taken or given back since `prepare` last looked."""
+        self._quiet = False
+        """Nothing was written when `rest` was called, nor was a file taken since."""
         for number in unused:
             self.retire(number, _size(patient(filesystem), segment_path(directory, number)))
 
@@ -100,7 +102,7 @@ class SegmentPool:
 
     def take(self, needed_bytes: int, *, urgent: bool) -> Prepared:
         """A file of at least that capacity. On a full disk an `urgent` use gets the reserve."""
-        self.unprepared = True
+        self.unprepared, self._quiet = True, False
         with self._lock:
             if self._spares and needed_bytes <= self._spares[0].capacity:
                 return self._spares.pop(0)
@@ -128,6 +130,12 @@ class SegmentPool:
             self._retired.append((number, capacity))
         self.unprepared = True
 
+    def rest(self) -> None:
+        """Nothing is written at the moment, so `prepare` makes one spare more. When the next burst takes it, no other
+        has to be filled with zeros at once, which would take half of the disk from the burst."""
+        if not self._quiet:
+            self._quiet = self.unprepared = True
+
     def prepare(self) -> None:
         """Make the files that are missing. A full disk is no error here: it sets `full`, and `take` raises if a file is
         needed. On a full disk files that are not needed are deleted, and it is tried once more."""
@@ -148,6 +156,11 @@ class SegmentPool:
             self._keep(self._make(self._reserve_bytes, reserve=True))
         while len(self._spares) < self._spares_wanted and not self._closed:
             self._keep(self._make(self._segment_bytes))
+        if self._quiet and len(self._spares) == self._spares_wanted and not self._closed:
+            try:
+                self._keep(self._make(self._segment_bytes))
+            except StorageFull:
+                self.full = False  # the log can do without this one
 
     def _keep(self, prepared: Prepared) -> None:
         with self._lock:

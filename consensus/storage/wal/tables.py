@@ -8,10 +8,11 @@ its end raises `ValueError`. Must not know: offsets, files.
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import IntFlag
 
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, HardState, Payload, SnapshotMeta
 from paramserver.consensus.storage.interface import Creation
 

@@ -16,10 +16,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import islice
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Entry, EntryKind, GroupId, ReplicaId
 from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed, StorageFull
@@ -219,6 +220,7 @@ class Wal:
         self._usable()
         self._rewrite()
         self._cover()
+        self._pool.rest()
 
     def close(self) -> None:
         """Record that the last real batch is durable, and close the files; after a failure only close the files."""
