@@ -7,10 +7,10 @@ the peer is away; on each channel to a peer, envelopes arrive in order or not at
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Protocol, TypeAlias
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import AnyMessage, GroupId, Message, NodeId, Payload, ReplicaId, SnapshotMeta
 
 Post: TypeAlias = Callable[[Callable[[], None]], object]

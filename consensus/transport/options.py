@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import fields
+
+from paramserver.consensus.core.dataclass import dataclass
 
 MIB = 1 << 20
 

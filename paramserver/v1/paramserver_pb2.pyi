@@ -221,6 +221,7 @@ class _BlockStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     VALUE: _BlockStatus.ValueType  # 4
     STORED: _BlockStatus.ValueType  # 5
     NOT_NEWER: _BlockStatus.ValueType  # 6
+    WAIT: _BlockStatus.ValueType  # 7
 
 class BlockStatus(_BlockStatus, metaclass=_BlockStatusEnumTypeWrapper): ...
 
@@ -231,6 +232,7 @@ STREAM_OPEN: BlockStatus.ValueType  # 3
 VALUE: BlockStatus.ValueType  # 4
 STORED: BlockStatus.ValueType  # 5
 NOT_NEWER: BlockStatus.ValueType  # 6
+WAIT: BlockStatus.ValueType  # 7
 global___BlockStatus = BlockStatus
 
 @typing.final
@@ -598,12 +600,15 @@ class ModelDescription(google.protobuf.message.Message):
     RATES_FIELD_NUMBER: builtins.int
     PUBLISHED_FIELD_NUMBER: builtins.int
     NEWEST_FIELD_NUMBER: builtins.int
+    ROLLBACKS_FIELD_NUMBER: builtins.int
     model: builtins.int
     """id, never reused"""
     generation: builtins.int
     placement_epoch: builtins.int
     open: builtins.bool
     initialization_epoch: builtins.int
+    rollbacks: builtins.int
+    """of a model of mode PUBLISHED: how often its versions, or those of other parts, went back"""
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -639,9 +644,10 @@ class ModelDescription(google.protobuf.message.Message):
         rates: collections.abc.Iterable[global___RateRecord] | None = ...,
         published: collections.abc.Iterable[global___PublishedVersion] | None = ...,
         newest: collections.abc.Iterable[global___ModelDescription] | None = ...,
+        rollbacks: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec", "view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model", "newest", b"newest", "open", b"open", "placement_epoch", b"placement_epoch", "published", b"published", "ranks", b"ranks", "rates", b"rates", "shards", b"shards", "spec", b"spec", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model", "newest", b"newest", "open", b"open", "placement_epoch", b"placement_epoch", "published", b"published", "ranks", b"ranks", "rates", b"rates", "rollbacks", b"rollbacks", "shards", b"shards", "spec", b"spec", "view", b"view"]) -> None: ...
 
 global___ModelDescription = ModelDescription
 
@@ -1050,6 +1056,8 @@ class PublishVersion(google.protobuf.message.Message):
     LATER_WHOLE_FIELD_NUMBER: builtins.int
     LATER_EPOCH_FIELD_NUMBER: builtins.int
     LATER_VERSION_FIELD_NUMBER: builtins.int
+    PARTS_FIELD_NUMBER: builtins.int
+    OF_WHOLE_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     lease_epoch: builtins.int
@@ -1075,6 +1083,10 @@ class PublishVersion(google.protobuf.message.Message):
     """a model as `weights`: the whole of version `later_version`, which came as a delta; 0: none"""
     later_epoch: builtins.int
     later_version: builtins.int
+    parts: builtins.int
+    """of a whole: how many parts hold this version; 0: it has none"""
+    of_whole: builtins.bool
+    """from the leader: `model` is a part, which keeps what readers have of the whole"""
     def __init__(
         self,
         *,
@@ -1097,8 +1109,10 @@ class PublishVersion(google.protobuf.message.Message):
         later_whole: builtins.int = ...,
         later_epoch: builtins.int = ...,
         later_version: builtins.int = ...,
+        parts: builtins.int = ...,
+        of_whole: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["delta", b"delta", "delta_epoch", b"delta_epoch", "delta_size", b"delta_size", "digest", b"digest", "generation", b"generation", "held", b"held", "keep", b"keep", "keep_bytes", b"keep_bytes", "keep_deltas", b"keep_deltas", "later_epoch", b"later_epoch", "later_version", b"later_version", "later_whole", b"later_whole", "layout", b"layout", "lease_epoch", b"lease_epoch", "model", b"model", "size", b"size", "version", b"version", "weights", b"weights", "weights_epoch", b"weights_epoch"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["delta", b"delta", "delta_epoch", b"delta_epoch", "delta_size", b"delta_size", "digest", b"digest", "generation", b"generation", "held", b"held", "keep", b"keep", "keep_bytes", b"keep_bytes", "keep_deltas", b"keep_deltas", "later_epoch", b"later_epoch", "later_version", b"later_version", "later_whole", b"later_whole", "layout", b"layout", "lease_epoch", b"lease_epoch", "model", b"model", "of_whole", b"of_whole", "parts", b"parts", "size", b"size", "version", b"version", "weights", b"weights", "weights_epoch", b"weights_epoch"]) -> None: ...
 
 global___PublishVersion = PublishVersion
 
@@ -1130,16 +1144,22 @@ global___RollBackRequest = RollBackRequest
 
 @typing.final
 class RollBack(google.protobuf.message.Message):
+    """rollbacks: of which the caller knows. together: the whole, and all parts of it, go back; from the leader."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     MODEL_FIELD_NUMBER: builtins.int
     GENERATION_FIELD_NUMBER: builtins.int
     LEASE_EPOCH_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
+    ROLLBACKS_FIELD_NUMBER: builtins.int
+    TOGETHER_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     lease_epoch: builtins.int
     version: builtins.int
+    rollbacks: builtins.int
+    together: builtins.bool
     def __init__(
         self,
         *,
@@ -1147,8 +1167,10 @@ class RollBack(google.protobuf.message.Message):
         generation: builtins.int = ...,
         lease_epoch: builtins.int = ...,
         version: builtins.int = ...,
+        rollbacks: builtins.int = ...,
+        together: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "lease_epoch", b"lease_epoch", "model", b"model", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["generation", b"generation", "lease_epoch", b"lease_epoch", "model", b"model", "rollbacks", b"rollbacks", "together", b"together", "version", b"version"]) -> None: ...
 
 global___RollBack = RollBack
 
@@ -2009,7 +2031,7 @@ class BlockHeader(google.protobuf.message.Message):
 
     @property
     def lane(self) -> global___LaneOffer:
-        """and nothing else: the first reply to a hello with `lane`, where this server has one"""
+        """and nothing else: the first reply to a hello or pull with `lane`, where this server has one"""
 
     def __init__(
         self,
@@ -2068,6 +2090,9 @@ class PullRequest(google.protobuf.message.Message):
     IF_NEWER_THAN_FIELD_NUMBER: builtins.int
     CODEC_FIELD_NUMBER: builtins.int
     PART_FIELD_NUMBER: builtins.int
+    PATIENT_FIELD_NUMBER: builtins.int
+    LANE_FIELD_NUMBER: builtins.int
+    LANE_KEY_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2088,6 +2113,14 @@ class PullRequest(google.protobuf.message.Message):
     """of the weights in the answers"""
     part: builtins.int
     """0: weights; n: the optimizer's n-th array beside them, of a pinned version only"""
+    patient: builtins.bool
+    """others go first; meanwhile the client gets frames with WAIT and nothing else"""
+    lane: builtins.int
+    """The newest lane that the client speaks; 0: none. Where the first reply is an offer, all blocks travel there, and a
+    frame without a header ends them; how the pull ended, this call says. A client that cannot get there asks again.
+    """
+    lane_key: builtins.bytes
+    """of a lane that an earlier pull left open: it may be offered again"""
     @property
     def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """sorted, without repeats; empty: all of this group"""
@@ -2108,9 +2141,12 @@ class PullRequest(google.protobuf.message.Message):
         if_newer_than: builtins.int | None = ...,
         codec: global___Codec.ValueType = ...,
         part: builtins.int = ...,
+        patient: builtins.bool = ...,
+        lane: builtins.int = ...,
+        lane_key: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "if_newer_than", b"if_newer_than", "min_version", b"min_version", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "linearizable", b"linearizable", "min_version", b"min_version", "model", b"model", "part", b"part", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_if_newer_than", b"_if_newer_than"]) -> typing.Literal["if_newer_than"] | None: ...
     @typing.overload
@@ -2243,7 +2279,10 @@ class Directory(google.protobuf.message.Message):
     NODES_FIELD_NUMBER: builtins.int
     GROUPS_FIELD_NUMBER: builtins.int
     TOKENS_FIELD_NUMBER: builtins.int
+    REPEATS_FIELD_NUMBER: builtins.int
     version: builtins.int
+    repeats: builtins.bool
+    """it is told again every few seconds, so that silence means something"""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property
@@ -2259,8 +2298,9 @@ class Directory(google.protobuf.message.Message):
         nodes: collections.abc.Iterable[global___NodeDescription] | None = ...,
         groups: collections.abc.Iterable[global___GroupMembers] | None = ...,
         tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
+        repeats: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["groups", b"groups", "nodes", b"nodes", "tokens", b"tokens", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["groups", b"groups", "nodes", b"nodes", "repeats", b"repeats", "tokens", b"tokens", "version", b"version"]) -> None: ...
 
 global___Directory = Directory
 
@@ -2376,6 +2416,8 @@ class OrderRequest(google.protobuf.message.Message):
     DELETE_FIELD_NUMBER: builtins.int
     CHANGE_FIELD_NUMBER: builtins.int
     TRANSFER_FIELD_NUMBER: builtins.int
+    PAUSE_FIELD_NUMBER: builtins.int
+    RESUME_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     node: builtins.int
     node_uuid: builtins.bytes
@@ -2392,6 +2434,10 @@ class OrderRequest(google.protobuf.message.Message):
     def change(self) -> global___ChangeMembers: ...
     @property
     def transfer(self) -> global___TransferLeadership: ...
+    @property
+    def pause(self) -> global___PauseSteps: ...
+    @property
+    def resume(self) -> global___ResumeSteps: ...
     def __init__(
         self,
         *,
@@ -2404,12 +2450,70 @@ class OrderRequest(google.protobuf.message.Message):
         delete: global___DeleteReplica | None = ...,
         change: global___ChangeMembers | None = ...,
         transfer: global___TransferLeadership | None = ...,
+        pause: global___PauseSteps | None = ...,
+        resume: global___ResumeSteps | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["change", b"change", "create", b"create", "delete", b"delete", "directory", b"directory", "kind", b"kind", "transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change", b"change", "cluster", b"cluster", "create", b"create", "delete", b"delete", "directory", b"directory", "kind", b"kind", "node", b"node", "node_uuid", b"node_uuid", "term", b"term", "transfer", b"transfer"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["directory", "create", "delete", "change", "transfer"] | None: ...
+    def HasField(self, field_name: typing.Literal["change", b"change", "create", b"create", "delete", b"delete", "directory", b"directory", "kind", b"kind", "pause", b"pause", "resume", b"resume", "transfer", b"transfer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["change", b"change", "cluster", b"cluster", "create", b"create", "delete", b"delete", "directory", b"directory", "kind", b"kind", "node", b"node", "node_uuid", b"node_uuid", "pause", b"pause", "resume", b"resume", "term", b"term", "transfer", b"transfer"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["directory", "create", "delete", "change", "transfer", "pause", "resume"] | None: ...
 
 global___OrderRequest = OrderRequest
+
+@typing.final
+class PauseSteps(google.protobuf.message.Message):
+    """At the group's leader, for a cut of everything: it takes no contributions until it is told to resume, or for some seconds."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: builtins.int
+    CUT_FIELD_NUMBER: builtins.int
+    group: builtins.int
+    cut: builtins.int
+    def __init__(
+        self,
+        *,
+        group: builtins.int = ...,
+        cut: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cut", b"cut", "group", b"group"]) -> None: ...
+
+global___PauseSteps = PauseSteps
+
+@typing.final
+class ResumeSteps(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: builtins.int
+    CUT_FIELD_NUMBER: builtins.int
+    group: builtins.int
+    cut: builtins.int
+    def __init__(
+        self,
+        *,
+        group: builtins.int = ...,
+        cut: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cut", b"cut", "group", b"group"]) -> None: ...
+
+global___ResumeSteps = ResumeSteps
+
+@typing.final
+class ModelVersion(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    version: builtins.int
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        version: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["model", b"model", "version", b"version"]) -> None: ...
+
+global___ModelVersion = ModelVersion
 
 @typing.final
 class OrderResponse(google.protobuf.message.Message):
@@ -2417,15 +2521,21 @@ class OrderResponse(google.protobuf.message.Message):
 
     LEADER_NODE_FIELD_NUMBER: builtins.int
     TERM_FIELD_NUMBER: builtins.int
+    VERSIONS_FIELD_NUMBER: builtins.int
     leader_node: builtins.int
     term: builtins.int
+    @property
+    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelVersion]:
+        """of a paused group: the highest of each model's blocks"""
+
     def __init__(
         self,
         *,
         leader_node: builtins.int = ...,
         term: builtins.int = ...,
+        versions: collections.abc.Iterable[global___ModelVersion] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["leader_node", b"leader_node", "term", b"term"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["leader_node", b"leader_node", "term", b"term", "versions", b"versions"]) -> None: ...
 
 global___OrderResponse = OrderResponse
 
@@ -3270,11 +3380,21 @@ global___TokensResponse = TokensResponse
 
 @typing.final
 class BackupRequest(google.protobuf.message.Message):
+    """With a session: everything as it was at one moment, for which the version of each trained model is pinned until it is released."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    SESSION_FIELD_NUMBER: builtins.int
+    SECRET_FIELD_NUMBER: builtins.int
+    session: builtins.int
+    secret: builtins.bytes
     def __init__(
         self,
+        *,
+        session: builtins.int = ...,
+        secret: builtins.bytes = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["secret", b"secret", "session", b"session"]) -> None: ...
 
 global___BackupRequest = BackupRequest
 
@@ -3283,16 +3403,51 @@ class BackupResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     TOKENS_FIELD_NUMBER: builtins.int
+    MODELS_FIELD_NUMBER: builtins.int
+    LEASE_MS_FIELD_NUMBER: builtins.int
+    lease_ms: builtins.int
+    """of all pins together: renewing one renews them; 0: no cut was asked for"""
     @property
-    def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]: ...
+    def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]:
+        """with digests"""
+
+    @property
+    def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BackupModel]:
+        """of a cut"""
+
     def __init__(
         self,
         *,
         tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
+        models: collections.abc.Iterable[global___BackupModel] | None = ...,
+        lease_ms: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["tokens", b"tokens"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["lease_ms", b"lease_ms", "models", b"models", "tokens", b"tokens"]) -> None: ...
 
 global___BackupResponse = BackupResponse
+
+@typing.final
+class BackupModel(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    PIN_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    pin: builtins.int
+    step: builtins.int
+    @property
+    def model(self) -> global___ModelDescription: ...
+    def __init__(
+        self,
+        *,
+        model: global___ModelDescription | None = ...,
+        pin: builtins.int = ...,
+        step: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["model", b"model"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["model", b"model", "pin", b"pin", "step", b"step"]) -> None: ...
+
+global___BackupModel = BackupModel
 
 @typing.final
 class RestoreRequest(google.protobuf.message.Message):
@@ -4142,6 +4297,25 @@ class ReleasePinWish(google.protobuf.message.Message):
 global___ReleasePinWish = ReleasePinWish
 
 @typing.final
+class TakeCut(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: builtins.int
+    PINS_FIELD_NUMBER: builtins.int
+    session: builtins.int
+    @property
+    def pins(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PinWish]: ...
+    def __init__(
+        self,
+        *,
+        session: builtins.int = ...,
+        pins: collections.abc.Iterable[global___PinWish] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["pins", b"pins", "session", b"session"]) -> None: ...
+
+global___TakeCut = TakeCut
+
+@typing.final
 class DeleteModelWish(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -4242,6 +4416,7 @@ class CatalogueCommand(google.protobuf.message.Message):
     CREATE_TOKEN_FIELD_NUMBER: builtins.int
     REVOKE_TOKEN_FIELD_NUMBER: builtins.int
     RESTORE_HISTORY_FIELD_NUMBER: builtins.int
+    TAKE_CUT_FIELD_NUMBER: builtins.int
     PLACEMENT_RULE_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
@@ -4304,6 +4479,8 @@ class CatalogueCommand(google.protobuf.message.Message):
     def revoke_token(self) -> global___RevokeToken: ...
     @property
     def restore_history(self) -> global___RestoreHistory: ...
+    @property
+    def take_cut(self) -> global___TakeCut: ...
     def __init__(
         self,
         *,
@@ -4338,11 +4515,12 @@ class CatalogueCommand(google.protobuf.message.Message):
         create_token: global___AccessToken | None = ...,
         revoke_token: global___RevokeToken | None = ...,
         restore_history: global___RestoreHistory | None = ...,
+        take_cut: global___TakeCut | None = ...,
         placement_rule: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history"] | None: ...
+    def HasField(self, field_name: typing.Literal["change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut"] | None: ...
 
 global___CatalogueCommand = CatalogueCommand
 

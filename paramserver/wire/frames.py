@@ -57,6 +57,8 @@ class BlockStatus(IntEnum):
     STORED = 5
     NOT_NEWER = 6
     """A pull asked for newer ones only; `version` is what there is."""
+    WAIT = 7
+    """No block: a patient pull lets others go first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

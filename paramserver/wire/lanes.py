@@ -1,4 +1,5 @@
-"""A lane: a TCP connection of its own for the frames of one push stream, so that blocks pass by gRPC and event loops.
+"""A lane: a TCP connection of its own for the frames of one push stream, or for the blocks of one pull after the other,
+so that blocks pass by gRPC and event loops.
 
 Owns how a lane is agreed on (an offer and an answer within the gRPC stream, a key that opens it once) and the bytes on
 it. Invariants: nothing is received beyond a block's size; a payload is received into memory of its own, whole, and sent
@@ -31,6 +32,8 @@ HELLO_BYTES = len(_HELLO) + KEY_BYTES
 _PREFIX = struct.Struct("<2sHI")
 _MAGIC = b"LF"
 _EMPTY = memoryview(b"")
+END = b"", b""
+"""The frame after the last block of a pull."""
 ANSWER_S = 4.0
 """For a server that took the connection, and is busy: a handshake needs several turns of its event loop. It keeps a key
 a little longer."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import math
 import re
+import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum
@@ -263,6 +264,12 @@ def _plain(tensor: TensorSpec) -> bool:
     if tensor.dtype is not DType.FLOAT32 or len(shape) > DIMENSIONS_MAX or not _PLAIN_NAME.fullmatch(tensor.name):
         return False
     return all(type(size) is int and size > 0 for size in shape) and math.prod(shape) <= PARAMETERS_MAX
+
+
+def composed(name: str) -> str:
+    """The form in which names are compared. Unicode writes "é" as one letter or as two: file systems, keyboards and
+    editors differ, and nobody sees it."""
+    return name if name.isascii() else unicodedata.normalize("NFC", name)
 
 
 def name_problems(field: str, name: str) -> Iterator[Problem]:

@@ -100,20 +100,6 @@ class TlsSocket:
         data = bytearray(length)
         return bytes(data[: self.recv_into(data, 0, flags)])
 
-    def recvmsg_into(self, buffers: Iterable[Buffer]) -> tuple[int, list[Any], int, None]:
-        total = 0
-        for buffer in buffers:
-            try:
-                count = self.recv_into(buffer)
-            except BlockingIOError:
-                if total:
-                    break
-                raise
-            total += count
-            if count < len(memoryview(buffer)):
-                break
-        return total, [], 0, None
-
     def pending(self) -> int:
         """Bytes that can be received although the kernel has none."""
         return 0 if self._starved else self.tls.pending() + self._incoming.pending
@@ -136,9 +122,10 @@ class TlsSocket:
             for piece in _pieces(buffers, sent):
                 with self._entered:
                     self.tls.write(piece)
-                    self._unsent = memoryview(self._outgoing.read())
-                self._unsent_stands_for = len(piece)
-                sent += self._flush(flags)
+                self._unsent_stands_for += len(piece)
+                if len(piece) >= RECORD_BYTES:  # a header goes with what follows it
+                    sent += self._flush(flags)
+            sent += self._flush(flags)
         except BlockingIOError:
             if not sent:
                 raise
@@ -146,6 +133,9 @@ class TlsSocket:
 
     def _flush(self, flags: int) -> int:
         """Returns how many bytes went for which somebody still waits."""
+        if not self._unsent:
+            with self._entered:
+                self._unsent = memoryview(self._outgoing.read())
         while self._unsent:
             self._unsent = self._unsent[self._connection.send(self._unsent, flags) :]
         sent, self._unsent_stands_for = self._unsent_stands_for, 0

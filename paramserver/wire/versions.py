@@ -6,7 +6,7 @@ Must not know: what the bytes mean, who keeps them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 SEPARATOR, PART, DELTA, NEXT = "@", "part", "-delta", "+"
@@ -41,7 +41,25 @@ def part_name(name: str, part: int) -> str:
     return f"{name}{SEPARATOR}{PART}{part}"
 
 
+def needed_together(heads: Mapping[str, int], name: str) -> set[int]:
+    """Of a published name, the versions without which the newest ones cannot be read: its own newest, and of a part
+    that of which the newest whole is made, since the parts of a version are published before it. `heads`: the newest
+    version of each name."""
+    whole, _, part = name.rpartition(SEPARATOR)
+    return {heads[one] for one in (name, whole if part.startswith(PART) else name) if one in heads}
+
+
+def whole_name(name: str) -> str:
+    """Of what a part belongs to; any other name as it is."""
+    whole, separator, last = name.rpartition(SEPARATOR)
+    return whole if separator and _is_part(last) else name
+
+
 def may_be_published(name: str) -> bool:
     """Whether no version has that name; parts do."""
     _, separator, last = name.rpartition(SEPARATOR)
-    return not separator or (last.startswith(PART) and last.removeprefix(PART).isdecimal())
+    return not separator or _is_part(last)
+
+
+def _is_part(last: str) -> bool:
+    return last.startswith(PART) and last.removeprefix(PART).isdecimal()

@@ -1,9 +1,8 @@
 """The receiving end of connections between nodes: a port, and for each peer a connection for control and one for bulk.
 
-Owns the listening socket, the check of each hello, and the reading of frames. Invariants: each frame is received into
-one buffer, which is allocated only when its sender is known and its length was checked, and is never changed after
-that; payloads are views into it; a malformed frame, or one from a stranger, ends its connection, is counted, and has no
-other effect. Must not know: what messages mean, groups, how connections are secured.
+Owns the listening socket, the check of each hello, and the reading of control; a thread reads bulk (`threads.py`).
+Invariants: nothing is kept of who has not said a good hello; a malformed frame, or one from a stranger, ends its
+connection, is counted, and has no other effect. Must not know: what messages mean, groups, how connections are secured.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import asyncio
 import logging
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from paramserver.consensus.core.interface import NodeId
@@ -24,6 +23,7 @@ from paramserver.consensus.transport.interface import Channel, Envelope, Post, R
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.security import Security
 from paramserver.consensus.transport.sockets import wire
+from paramserver.consensus.transport.sockets.frames import Frames
 from paramserver.consensus.transport.sockets.threads import FrameReader
 
 if TYPE_CHECKING:
@@ -33,14 +33,9 @@ _log = logging.getLogger(__name__)
 UNKNOWN_MAX = 32
 """Connections that have sent no hello yet. For a further one the oldest is closed; a peer sends its hello at once."""
 BACKLOG = 64
-READ_BYTES = 1 << 20
-"""Most bytes read at once, because the event loop waits meanwhile."""
-WAKE_BYTES = 256 << 10
-"""Within a large frame the kernel reports received bytes only when there are this many (SO_RCVLOWAT), which saves a
-tenth of the transport's CPU. With 512 KiB the sender would stall."""
-AT_ONCE_BYTES = 64 << 10
-"""The rest of a frame up to this size is read at once, because it has most likely come with its beginning. A busy event
-loop would take long to return to it, and small frames hold votes and heartbeats."""
+READ_BYTES = 16 << 10
+"""Most bytes of control read at once: several frames, as a rule, for each holds votes or heartbeats. No more than
+a record of TLS: longer reads wait for threads that decrypt blocks."""
 ACCEPT_PAUSE_S = 1.0
 """Pause after a failed accept (no file descriptor is free)."""
 
@@ -170,14 +165,9 @@ class Connection:
         self._socket = connection
         self._loop = asyncio.get_running_loop()
         self._hello: wire.Hello | None = None
-        self._prefix: wire.Prefix | None = None
-        """The prefix of the frame that is being received."""
-        self._body = memoryview(b"")
-        self._body_at = 0
-        self._head = bytearray(wire.HELLO_BYTES)
-        """Received bytes of the hello, later of the next prefix."""
-        self._head_at = 0
-        self._wake_bytes = 1
+        self._begun = b""
+        """What has come of its hello."""
+        self._frames = Frames(bytes_max=listener.options.message_bytes_max)
         self._reading = False
         self._closed = False
         self._quiet_looks = 0
@@ -201,7 +191,6 @@ class Connection:
             RESERVE.refill()
         else:
             self._bulk.close()
-        self._body = memoryview(b"")
         self._listener.closed(self._hello, self)
 
     def _read(self, reading: bool) -> None:
@@ -228,10 +217,6 @@ class Connection:
         options = self._listener.options
         late = self._hello is None
         self._quiet_looks += 1
-        if self._reading and not late:
-            self._readable()  # On a slow link fewer bytes may have come than the kernel reports.
-        if self._closed:
-            return
         if late or self._quiet_looks > options.quiet_looks_max:
             self._listener.dropped["hello_late" if late else "connection_silent"] += 1
             self.close()
@@ -268,57 +253,20 @@ class Connection:
         self._look_again()
 
     def _receive(self) -> None:
-        body = self._body[self._body_at :]
-        head = memoryview(self._head)[self._head_at :]
-        if len(body) > READ_BYTES:
-            into = [body[:READ_BYTES]]
-        else:
-            into = [body, head] if len(body) else [head]
         try:
-            count = self._socket.recvmsg_into(into)[0]
+            data = self._socket.recv(READ_BYTES if self._hello is not None else wire.HELLO_BYTES - len(self._begun))
         except (BlockingIOError, InterruptedError):
             return
-        if not count:
+        if not data:
             self.close()
             return
         self._quiet_looks = 0
-        of_body = min(count, len(body))
-        self._body_at += of_body
-        self._head_at += count - of_body
-        if self._body_at < len(self._body):
-            self._wake_for(len(self._body) - self._body_at)
+        if self._hello is not None:
+            self._take(self._hello.origin, data)
             return
-        if self._prefix is not None:
-            self._frame(self._prefix)
-        else:
-            self._next()
-            if self._prefix is not None and len(self._body) <= AT_ONCE_BYTES:
-                self._receive()
-
-    def _wake_for(self, missing: int) -> None:
-        wanted = min(missing, WAKE_BYTES) if missing >= 2 * wire.JOIN_BYTES else 1
-        if wanted != self._wake_bytes:
-            self._wake_bytes = wanted
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
-
-    def _next(self) -> None:
-        """Handle the hello or the prefix once it is complete."""
-        self._wake_for(1)
-        if self._head_at < len(self._head):
-            return
-        data = bytes(self._head)
-        self._head_at = 0
-        if self._hello is None:
-            self._head = bytearray(wire.PREFIX_BYTES)
-            self._handle_hello(wire.decode_hello(data))
-            return
-        prefix = wire.decode_prefix(data, bytes_max=self._listener.options.message_bytes_max)
-        if prefix.kind == wire.FRAME:
-            self._prefix = prefix
-            self._allocate(prefix.header_bytes + prefix.payload_bytes)
-
-    def _allocate(self, length: int) -> None:
-        self._body, self._body_at = memoryview(bytearray(length)), 0
+        self._begun += data
+        if len(self._begun) == wire.HELLO_BYTES:
+            self._handle_hello(wire.decode_hello(self._begun))
 
     def _handle_hello(self, hello: wire.Hello) -> None:
         listener = self._listener
@@ -377,18 +325,20 @@ class Connection:
             "answers here; check what forwards to it (--dial)"
         )
 
-    # --- frames -----------------------------------------------------------------------------------------------------
+    # --- control ----------------------------------------------------------------------------------------------------
 
-    def _frame(self, prefix: wire.Prefix) -> None:
-        assert self._hello is not None
-        body, origin = self._body.toreadonly(), self._hello.origin
-        self._prefix, self._body, self._body_at = None, memoryview(b""), 0
-        header = bytes(body[: prefix.header_bytes])
-        prefix.check(header)
+    def _take(self, origin: wire.Origin, data: bytes) -> None:
+        """All frames that are whole now are delivered together."""
         if not self._same_folder(origin):
             return
-        envelopes = decode(header, body[prefix.header_bytes :], origin.incarnation)
-        self._verify(verified(envelopes, self._listener.dropped))
+        sound: list[Envelope] = []
+        try:
+            for header, payload in self._frames.cut(data):
+                envelopes = decode(header, payload, origin.incarnation)
+                sound += next(step for step in verified(envelopes, self._listener.dropped) if step is not None)
+        finally:
+            if sound:
+                self._deliver(origin.node, sound)
 
     def _same_folder(self, origin: wire.Origin) -> bool:
         if self._listener.introductions.known(origin.node) == origin.node_uuid:
@@ -400,28 +350,3 @@ class Connection:
     def _deliver(self, node: NodeId, envelopes: Sequence[Envelope]) -> None:
         if self._listener.receiver is not None:
             self._listener.receiver.received(node, envelopes)
-
-    def _verify(self, steps: Iterator[list[Envelope] | None]) -> None:
-        """Check the payloads step by step. The next frame is read only after that."""
-        step = next(steps)
-        if step is None:
-            self._read(False)
-            self._loop.call_soon(self._go_on, steps)
-            return
-        if step and self._hello is not None:
-            self._deliver(self._hello.origin.node, step)
-        if not self._closed:
-            self._read(True)
-            self._next()
-
-    def _go_on(self, steps: Iterator[list[Envelope] | None]) -> None:
-        if self._closed:
-            return
-        try:
-            self._verify(steps)
-        except BadFrame as error:
-            self._listener.dropped["bad_frame"] += 1
-            self._refuse(str(error))
-        except BaseException:
-            self.close()
-            raise

@@ -76,6 +76,10 @@ class FrameSender:
         RESERVE.refill()
 
 
+ALIGNMENT = 16
+"""Memory is given out at multiples of this. Sums and updates take half as long again over numbers that are not."""
+
+
 class FrameReader:
     """`received(envelopes, dropped)` is called on the loop for each frame, with the messages whose payloads are intact,
     and the number of the others; `ended(error)` is called there once. `heard` is called on the thread whenever bytes
@@ -129,7 +133,7 @@ class FrameReader:
         prefix = wire.decode_prefix(bytes(self._exactly(wire.PREFIX_BYTES)), bytes_max=self._bytes_max)
         if prefix.kind != wire.FRAME:
             return
-        body = self._exactly(prefix.header_bytes + prefix.payload_bytes)
+        body = self._exactly(prefix.header_bytes + prefix.payload_bytes, aligned=prefix.header_bytes)
         header = bytes(body[: prefix.header_bytes])
         prefix.check(header)
         envelopes = decode(header, body[prefix.header_bytes :], self._incarnation)
@@ -144,9 +148,11 @@ class FrameReader:
         if not self._closed:
             self._received(envelopes, dropped)
 
-    def _exactly(self, length: int) -> memoryview:
-        """Raises `ConnectionError` at the end of the connection."""
-        data = np.empty(length, np.uint8).data  # Unlike a bytearray it is not filled with zeros first.
+    def _exactly(self, length: int, *, aligned: int = 0) -> memoryview:
+        """The next bytes. The one at `aligned` lies where numbers are read fastest. Raises `ConnectionError` at the end
+        of the connection."""
+        skipped = -aligned % ALIGNMENT
+        data = np.empty(skipped + length, np.uint8).data[skipped:]  # Unlike a bytearray it is not filled with zeros.
         at = 0
         while at < length:
             try:

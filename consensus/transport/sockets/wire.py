@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId, Payload
 from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.interface import Channel

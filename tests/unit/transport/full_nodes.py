@@ -9,8 +9,9 @@ import grpc.aio
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import Configuration, NodeId
+from paramserver.consensus.core.raft import RaftConfig
 from paramserver.consensus.runtime import NodeRuntime, RuntimeOptions
-from paramserver.consensus.runtime.interface import Outcome
+from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.consensus.runtime.threads import MonotonicClock, NamedThreads, ThreadLogWriter, Ticker
 from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.identity import load_or_create
@@ -24,6 +25,9 @@ from tests.unit.runtime.cluster import Journal, Listener
 from tests.unit.transport.network import CLUSTER, FAST, addresses, until
 
 SEGMENT_BYTES = 1 << 20
+PATIENT = RuntimeOptions(raft=RaftConfig(election_timeout_ms=1000), storage_stall_ms=60_000, prefer_after_ms=600_000)
+"""All nodes share one thread with the test: on a busy machine it stands still for longer than a follower usually waits,
+and a leader that is replaced can't say what became of a command."""
 GROUP = 1
 
 
@@ -96,7 +100,7 @@ class FullNode:
 class FullCluster:
     def __init__(self, folder: Path, options: RuntimeOptions | None = None, count: int = 3) -> None:
         self.folder = folder
-        self.options = options or RuntimeOptions()
+        self.options = options or PATIENT
         self.members = addresses(count)
         self.nodes: dict[NodeId, FullNode] = {}
 
@@ -125,10 +129,14 @@ class FullCluster:
         return next(node for node in self.nodes.values() if node.handle.ready_to_serve)
 
     async def propose(self, payload: bytes) -> Outcome:
-        leader = await self.leader()
-        outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        leader.handle.propose(payload, crc32c(payload), outcome.set_result)
-        return await asyncio.wait_for(outcome, 5)
+        """Again while it is refused, as clients do: on a busy machine a leader may hand over at any time."""
+        while True:
+            leader = await self.leader()
+            outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+            leader.handle.propose(payload, crc32c(payload), outcome.set_result)
+            if not isinstance(found := await outcome, Refused):
+                return found
+            await asyncio.sleep(0.002)
 
     def agree(self, count: int) -> bool:
         states = {tuple(node.machine.commands) for node in self.nodes.values()}

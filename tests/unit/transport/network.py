@@ -1,7 +1,6 @@
 """Real gRPC between transports in one event loop, on free loopback ports."""
 
 import asyncio
-import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
@@ -13,6 +12,8 @@ from paramserver.consensus.transport.interface import Envelope
 from paramserver.consensus.transport.nodes import NodeTransport
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.security import Security
+from paramserver.lab.patience import Patience
+from paramserver.lab.ports import ReservedPorts
 from paramserver.wire.channels import open_async_channel
 
 CLUSTER = b"cluster-for-test"
@@ -66,18 +67,13 @@ class Inbox:
         return [envelope.message.round for _, envelope in self.envelopes if isinstance(envelope.message, Heartbeat)]
 
 
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.socket() for _ in range(count)]
-    for one in sockets:
-        one.bind(("127.0.0.1", 0))
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
+reserved: list[ReservedPorts] = []
+"""Held until a test ends: a port that was only found free may be taken before a server binds it."""
 
 
 def addresses(count: int) -> dict[NodeId, str]:
-    return {node: f"127.0.0.1:{port}" for node, port in enumerate(free_ports(count), start=1)}
+    reserved.append(ports := ReservedPorts(count))
+    return {node: f"{ports.host}:{port}" for node, port in enumerate(ports.numbers, start=1)}
 
 
 class End:
@@ -127,9 +123,10 @@ class End:
 
 
 async def until(condition: Callable[[], bool], seconds: float = 5.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110 (nobody there could set an event)
-            await asyncio.sleep(0.002)
+    patience = Patience(seconds)
+    while not condition():
+        assert not patience.over, "it never came true"
+        await asyncio.sleep(0.002)
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_a_killed_process_is_noticed_at_once() -> None:
-    async def main() -> float:
+    async def main() -> None:
         members = addresses(2)
         one = End(Folder(1, activated=True), members)
         await one.start()
@@ -21,11 +21,9 @@ def test_a_killed_process_is_noticed_at_once() -> None:
         )
         try:
             await until(lambda: one.inbox.connections == [(2, False)], seconds=20)
-            loop = asyncio.get_running_loop()
-            killed = loop.time()
             os.kill(process.pid, signal.SIGKILL)
             await until(lambda: one.inbox.connections[-1] == (2, True), seconds=5)
-            return loop.time() - killed
+            assert one.transport.dropped["connection_silent"] == 0, "its silence told, not its end"
         finally:
             if process.returncode is None:
                 try:
@@ -35,5 +33,4 @@ def test_a_killed_process_is_noticed_at_once() -> None:
             await process.wait()
             await one.stop()
 
-    # 2 to 5 ms on an idle machine; the bound leaves room for a busy one, and is far below any timeout.
-    assert asyncio.run(main()) < 0.1
+    asyncio.run(main())

@@ -20,6 +20,7 @@ from paramserver.consensus.transport.sockets import link
 from paramserver.consensus.transport.sockets.listener import Connection, FrameListener
 from paramserver.consensus.transport.sockets.wire import Hello
 from paramserver.consensus.v1 import consensus_pb2 as pb
+from paramserver.lab.patience import Patience
 from paramserver.wire.channels import open_async_channel
 from tests.unit.transport.network import CLUSTER, End, Folder, addresses, ends, until
 
@@ -107,11 +108,10 @@ def test_a_peer_that_goes_is_noticed_at_once_and_its_return_soon() -> None:
     async def main() -> None:
         async with ends(2) as (one, two):
             await until(lambda: one.inbox.connections == [(2, False)])
-            loop = asyncio.get_running_loop()
-            began = loop.time()
+            patience = Patience(1)
             await two.abort()
             await until(lambda: one.inbox.connections[-1] == (2, True))
-            assert loop.time() - began < 1
+            assert not patience.over
             again = End(two.folder, two.members, incarnation=2)
             await again.start()
             try:

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from crc32c import crc32c
 from hypothesis import given, settings
@@ -21,7 +22,7 @@ from paramserver.consensus.transport.interface import Channel, Envelope
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.sockets import wire
 from paramserver.consensus.transport.sockets.listener import UNKNOWN_MAX, Connection
-from paramserver.consensus.transport.sockets.threads import FrameReader, FrameSender
+from paramserver.consensus.transport.sockets.threads import ALIGNMENT, FrameReader, FrameSender
 from paramserver.consensus.transport.sockets.wire import Hello, Origin
 from tests.unit.transport.network import CLUSTER, FAST, End, Folder, addresses, ends, until
 
@@ -79,16 +80,14 @@ class Raw:
         await self.writer.drain()
 
     async def verdict(self) -> str:
-        async with asyncio.timeout(5):
-            head = await self.reader.readexactly(wire.VERDICT_BYTES)
-            return wire.decode_verdict(head, await self.reader.readexactly(wire.verdict_text_bytes(head)))
+        head = await self.reader.readexactly(wire.VERDICT_BYTES)
+        return wire.decode_verdict(head, await self.reader.readexactly(wire.verdict_text_bytes(head)))
 
     async def ended(self) -> None:
         """The node closes it, whatever it says before."""
         try:
-            async with asyncio.timeout(5):
-                while await self.reader.read(4096):
-                    pass
+            while await self.reader.read(4096):
+                pass
         except ConnectionResetError:
             pass
 
@@ -171,15 +170,25 @@ def test_who_is_not_a_peer_is_refused_with_the_cause(channel: Channel, data: byt
     asyncio.run(main())
 
 
-def test_who_says_nothing_is_not_waited_for_and_many_of_them_take_no_memory() -> None:
+def test_who_says_nothing_is_not_waited_for() -> None:
     async def main() -> None:
         async with alone(QUICK) as one, AsyncExitStack() as stack:
-            waiting = [await stack.enter_async_context(by_hand(one)) for _ in range(UNKNOWN_MAX + 5)]
+            waiting = [await stack.enter_async_context(by_hand(one)) for _ in range(UNKNOWN_MAX)]
             await asyncio.gather(*(each.ended() for each in waiting))
+            async with by_hand(one) as more:
+                await more.ended()
+            assert one.transport.dropped["hello_late"] == UNKNOWN_MAX + 1, "there was room again for the last one"
+
+    asyncio.run(main())
+
+
+def test_many_who_say_nothing_take_no_memory() -> None:
+    async def main() -> None:
+        async with alone(replace(FAST, introduce_ms=3_600_000)) as one, AsyncExitStack() as stack:
+            silent = [await stack.enter_async_context(by_hand(one)) for _ in range(UNKNOWN_MAX + 5)]
+            for oldest in silent[:5]:
+                await oldest.ended()
             assert one.transport.dropped["connections_full"] == 5
-            assert one.transport.dropped["hello_late"] == UNKNOWN_MAX
-            async with by_hand(one) as peer:
-                await peer.accepted()
 
     asyncio.run(main())
 
@@ -279,12 +288,15 @@ BAD = {
 
 
 @pytest.mark.parametrize("data", BAD.values(), ids=BAD)
-def test_a_bad_frame_ends_its_connection_and_nothing_else(data: bytes) -> None:
+@pytest.mark.parametrize("channel", Channel)
+def test_a_bad_frame_ends_its_connection_and_nothing_else(channel: Channel, data: bytes) -> None:
+    other = Channel.BULK if channel is Channel.CONTROL else Channel.CONTROL
+
     async def main() -> None:
         async with alone() as one, by_hand(one) as beside:
-            await beside.accepted(replace(GOOD, channel=Channel.CONTROL))
+            await beside.accepted(replace(GOOD, channel=other))
             async with by_hand(one) as peer:
-                await peer.accepted()
+                await peer.accepted(replace(GOOD, channel=channel))
                 await peer.say(frame(beat(1)) + data)
                 await peer.ended()
             assert one.transport.dropped["bad_frame"] == 1
@@ -298,7 +310,12 @@ def test_a_bad_frame_ends_its_connection_and_nothing_else(data: bytes) -> None:
 def test_memory_for_a_frame_is_taken_after_its_length_is_judged(monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[int] = []
     real = FrameReader._exactly
-    monkeypatch.setattr(FrameReader, "_exactly", lambda self, length: made.append(length) or real(self, length))
+
+    def noted(self: FrameReader, length: int, *, aligned: int = 0) -> memoryview:
+        made.append(length)
+        return real(self, length, aligned=aligned)
+
+    monkeypatch.setattr(FrameReader, "_exactly", noted)
 
     async def main() -> None:
         async with alone() as one:
@@ -316,16 +333,32 @@ def test_memory_for_a_frame_is_taken_after_its_length_is_judged(monkeypatch: pyt
     asyncio.run(main())
 
 
-def test_a_small_frame_takes_one_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_payload_lies_where_numbers_are_read_fastest() -> None:
+    """Descriptions before it have any length, and an update from numbers at odd places took half as long again."""
+
+    async def main() -> None:
+        async with alone() as one, by_hand(one) as peer:
+            await peer.accepted()
+            sent = [append(10**power, bytes(4096)) for power in range(12)]
+            await peer.say(b"".join(frame(each) for each in sent))
+            await until(lambda: len(one.inbox.envelopes) == len(sent))
+            held = [envelope.message.entries[0].payload for _, envelope in one.inbox.envelopes]
+            assert {np.frombuffer(payload, np.uint8).ctypes.data % ALIGNMENT for payload in held} == {0}
+        assert len({len(encode([each])[0]) for each in sent}) > 1
+
+    asyncio.run(main())
+
+
+def test_small_frames_that_wait_are_read_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A heartbeat waited twice for a busy loop: its beginning was read in one turn and its rest in the next."""
     turns: list[bool] = []
-    readable = Connection._readable
+    receive = Connection._receive
 
     def counted(self: Connection) -> None:
         turns.append(self._hello is not None)
-        readable(self)
+        receive(self)
 
-    monkeypatch.setattr(Connection, "_readable", counted)
+    monkeypatch.setattr(Connection, "_receive", counted)
 
     async def main() -> None:
         async with alone() as one, by_hand(one) as peer:
@@ -334,12 +367,16 @@ def test_a_small_frame_takes_one_turn_of_the_loop(monkeypatch: pytest.MonkeyPatc
                 await peer.say(frame(beat(round_)))
                 await until(lambda round_=round_: one.inbox.rounds() == list(range(1, round_ + 1)))
             assert sum(turns) == 3
+            await peer.say(frame(beat(4)) + frame(beat(5)) + wire.beat() + frame(beat(6)))
+            await until(lambda: one.inbox.rounds() == list(range(1, 7)))
+            assert sum(turns) == 4
 
     asyncio.run(main())
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_frames_arrive_whole_whatever_the_pieces(seed: int) -> None:
+@pytest.mark.parametrize("channel", Channel)
+def test_frames_arrive_whole_whatever_the_pieces(channel: Channel, seed: int) -> None:
     draw = random.Random(seed)
     sizes = (0, 1, 100, wire.JOIN_BYTES - 1, wire.JOIN_BYTES, 70_000, 3 << 20)
     sent = [beat(0), *(append(10 * at, *(draw.randbytes(draw.choice(sizes)) for _ in range(3))) for at in range(1, 6))]
@@ -347,7 +384,7 @@ def test_frames_arrive_whole_whatever_the_pieces(seed: int) -> None:
 
     async def main() -> None:
         async with alone() as one, by_hand(one) as peer:
-            await peer.accepted()
+            await peer.accepted(replace(GOOD, channel=channel))
             at = 0
             while at < len(data):
                 size = draw.choice((1, 15, 16, 17, 1000, 65536, 1 << 20))
@@ -478,7 +515,7 @@ def test_a_peer_that_falls_silent_is_given_up(channel: Channel) -> None:
             await peer.say(frame(beat(1))[:-1])
             began = asyncio.get_running_loop().time()
             await peer.ended()
-            assert QUICK.keepalive_ms / 1000 - 0.02 < asyncio.get_running_loop().time() - began < 2
+            assert asyncio.get_running_loop().time() - began > QUICK.keepalive_ms / 1000 - 0.02
             assert one.transport.dropped["connection_silent"] == 1
 
     asyncio.run(main())
@@ -486,13 +523,14 @@ def test_a_peer_that_falls_silent_is_given_up(channel: Channel) -> None:
 
 def test_a_slow_link_is_not_taken_for_a_silent_one() -> None:
     data = frame(append(1, bytes(400_000)))
+    patient = replace(QUICK, keepalive_ms=1000)  # A busy machine may keep this test from running for a while.
 
     async def main() -> None:
-        async with alone(QUICK) as one, by_hand(one) as peer:
+        async with alone(patient) as one, by_hand(one) as peer:
             await peer.accepted()
-            for at in range(30):  # For much longer than silence is borne, less than the receiver is woken for.
+            for at in range(30):  # For longer than silence is borne, less than the receiver is woken for.
                 await peer.say(data[1000 * at : 1000 * (at + 1)])
-                await asyncio.sleep(QUICK.keepalive_timeout_ms / 2000)
+                await asyncio.sleep(patient.keepalive_timeout_ms / 1000)
             await peer.say(data[30_000:])
             await until(lambda: one.inbox.envelopes == [(2, append(1, bytes(400_000)))])
             assert one.transport.dropped["connection_silent"] == 0

@@ -13,6 +13,7 @@ from typing import cast
 import pytest
 from cryptography import x509
 
+from paramserver.admin import certificates
 from paramserver.consensus.transport.interface import Channel
 from paramserver.server.security import expiry
 from paramserver.server.security.handshakes import explained
@@ -23,7 +24,6 @@ from paramserver.worker.environment import certificates_to_show
 from tests.unit.transport.network import ends, until
 from tests.unit.transport.test_transport_sockets import append, beat
 
-certificates = pytest.importorskip("paramserver.admin.certificates", reason="cryptography is not installed yet")
 HOST = "127.0.0.1"
 
 
@@ -122,6 +122,25 @@ def test_what_a_full_connection_did_not_take_is_sent_next(folder: Path) -> None:
         sent += mine.sendmsg([data[sent : sent + 100_000]])
     reader.join(60)
     assert got == data
+    mine.close()
+    theirs.close()
+
+
+def test_a_header_leaves_together_with_its_block(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Alone it would wake whoever receives, once a block for nothing."""
+    mine, theirs = pair(folder)
+    sent: list[int] = []
+    send = socket.socket.send
+
+    def counted(connection: socket.socket, data: memoryview, flags: int = 0) -> int:
+        sent.append(len(data))
+        return send(connection, data, flags)
+
+    monkeypatch.setattr(socket.socket, "send", counted)
+    parts = [b"header", os.urandom(RECORD_BYTES)]
+    assert mine.sendmsg(parts) == len(b"".join(parts))
+    assert len(sent) == 1
+    assert theirs.recv(len(b"".join(parts)), socket.MSG_WAITALL) == b"".join(parts)
     mine.close()
     theirs.close()
 

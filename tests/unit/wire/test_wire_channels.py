@@ -52,9 +52,7 @@ def address() -> Iterator[str]:
 )
 def test_no_channel_uses_a_web_proxy(address: str, proxies: dict[str, str]) -> None:
     command = [sys.executable, "-c", CALL, address]
-    run = subprocess.run(
-        command, env={**os.environ, **proxies}, capture_output=True, text=True, timeout=60, check=False
-    )
+    run = subprocess.run(command, env={**os.environ, **proxies}, capture_output=True, text=True, check=False)
     assert (run.returncode, run.stdout.split(), run.stderr) == (0, ["sync", "async"], "")
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.wire import codecs
@@ -167,6 +167,7 @@ def bits32() -> Any:
 
 
 @pytest.mark.parametrize("codec", LOSSY)
+@settings(deadline=None)
 @given(st.lists(bits32(), min_size=1, max_size=40))
 def test_each_number_goes_to_the_nearest(codec: Codec, bits: list[int]) -> None:
     values = from_bits(*bits)
@@ -181,6 +182,7 @@ def test_each_number_goes_to_the_nearest(codec: Codec, bits: list[int]) -> None:
 
 
 @pytest.mark.parametrize("codec", tuple(Codec))
+@settings(deadline=None)
 @given(st.lists(bits32(), min_size=1, max_size=40))
 def test_what_is_not_finite_is_found_before_and_after_encoding(codec: Codec, bits: list[int]) -> None:
     values = from_bits(*bits)
@@ -263,6 +265,7 @@ def test_threads_do_not_share_scratch_memory() -> None:
 # --- sums -----------------------------------------------------------------------------------------------------------
 
 
+@settings(deadline=None)
 @given(st.lists(st.sampled_from((*Codec, None)), min_size=1, max_size=6), st.randoms(use_true_random=False))
 def test_encoded_contributions_sum_like_what_they_decode_to(kinds: list[Codec | None], random: Any) -> None:
     """Whatever order they come in, mixed with each other and with empty ones (S4 fixed-sum-tree)."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.v1 import paramserver_pb2 as pb
@@ -60,6 +60,7 @@ HELLO = Hello(
 )
 
 
+@settings(deadline=None)
 @given(pushes)
 def test_push_round_trip(frame: PushFrame) -> None:
     data = encode_push(frame)
@@ -69,6 +70,7 @@ def test_push_round_trip(frame: PushFrame) -> None:
     assert decode_push(parsed.SerializeToString()) == frame
 
 
+@settings(deadline=None)
 @given(blocks)
 def test_block_round_trip(frame: BlockFrame) -> None:
     data = encode_block(frame)

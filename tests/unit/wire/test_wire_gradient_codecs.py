@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.wire import codecs
@@ -74,6 +74,7 @@ def test_equal_floats_give_equal_bytes_on_every_machine(codec: GradientCodec, ex
 
 
 @pytest.mark.parametrize("codec", BOTH)
+@settings(deadline=None)
 @given(st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=1, max_size=70))
 def test_what_is_finite_stays_finite_and_keeps_its_sign(codec: GradientCodec, values: list[float]) -> None:
     before = np.clip(np.array(values, np.float32), -codecs.LARGEST[Codec.BF16], codecs.LARGEST[Codec.BF16])

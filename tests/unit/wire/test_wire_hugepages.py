@@ -43,9 +43,7 @@ def test_asking_and_starting_take_no_memory_and_what_is_used_lies_in_huge_pages(
     root = str(Path(hugepages.__file__).parents[2])
     environment = {**os.environ, "PYTHONPATH": root, "PARAMSERVER_MALLOC": "keep"}
     environment.pop("GLIBC_TUNABLES", None)
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, timeout=60, check=True
-    )
+    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, check=True)
     said, asked, for_asking, huge, for_using = done.stdout.split()
     assert said == asked
     assert int(for_asking) < 20

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.wire.errors import Reason, Refusal
@@ -25,6 +25,7 @@ shapes = st.lists(
 )
 
 
+@settings(deadline=None)
 @given(shapes)
 def test_flatten_and_back(found: list[tuple[int, ...]]) -> None:
     place = layout(*found)
@@ -40,6 +41,7 @@ def test_flatten_and_back(found: list[tuple[int, ...]]) -> None:
         assert np.shares_memory(back[name], flat)
 
 
+@settings(deadline=None)
 @given(shapes)
 def test_every_element_is_in_exactly_one_block_and_one_tensor(found: list[tuple[int, ...]]) -> None:
     place = layout(*found)

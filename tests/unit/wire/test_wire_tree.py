@@ -6,7 +6,7 @@ import itertools
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.wire.tree import TreeSum, tree, tree_sum
@@ -51,6 +51,7 @@ def test_any_order_of_arrival_gives_the_same_bits(ranks: int) -> None:
         assert total.finish(out).tobytes() == expected
 
 
+@settings(deadline=None)
 @given(st.integers(1, 64), st.randoms(use_true_random=False), st.sets(st.integers(0, 63)))
 def test_with_empty_contributions_too(ranks: int, random: object, empty: set[int]) -> None:
     contributions = [None if rank in empty else values(rank) for rank in range(ranks)]

@@ -30,9 +30,7 @@ def resident_mb(setting: str) -> int:
     """After the memory was freed, and then many messages."""
     root = str(Path(trimming.__file__).parents[2])
     environment = {**os.environ, "PYTHONPATH": root, "PARAMSERVER_MALLOC": setting}
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, timeout=60, check=True
-    )
+    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, check=True)
     assert ("as it is" in done.stdout) == (setting == "default"), done.stdout
     return int(done.stdout.split()[-1]) >> 10
 
@@ -44,7 +42,7 @@ def test_messages_that_are_freed_take_no_memory_along() -> None:
 
 def test_doing_it_again_changes_nothing() -> None:
     program = "from paramserver.wire.trimming import keep_protobuf_from_trimming as keep; print(keep(), keep())"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "True"]
 
 

@@ -1,0 +1,14 @@
+"""A CRC made of the CRCs of two parts."""
+
+from __future__ import annotations
+
+import random
+
+from paramserver.wire.checksum import crc32c, joined_crc32c
+
+
+def test_the_crcs_of_two_parts_make_that_of_both() -> None:
+    chance = random.Random(5)
+    for length in (0, 1, 2, 7, 8, 4095, 4096, 65_537, *(chance.randrange(1 << 18) for _ in range(40))):
+        first, second = chance.randbytes(chance.randrange(200)), chance.randbytes(length)
+        assert joined_crc32c(crc32c(first), crc32c(second), length) == crc32c(first + second), (len(first), length)
