@@ -56,9 +56,10 @@ groups:
           description: Near the election timeout (300 ms) leaders change without a fault. Give the machine more cores.
       - alert: ParamserverTrainingStands
         expr: >-
-          sum by (job) (paramserver_push_streams) > 0
-          and sum by (job) (rate(paramserver_pushes_total{outcome="taken"}[5m])) == 0
+          sum by (job, model) (paramserver_model_push_streams{mode!="rounds"}) > 0
+          and max by (job, model) (rate(paramserver_model_steps_total[5m])) == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Workers are connected, and none has pushed for ten minutes
+          summary: Model {{ $labels.model }} has workers, and has made no step for ten minutes
+          description: "`paramserver_rank_last_total` and `paramserver status` say whom it waits for."

@@ -23,7 +23,7 @@ from paramserver.server.hosting import Folder, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
 from paramserver.server.rpc.admin import AdminService, Identity
-from paramserver.server.rpc.admission import Busy
+from paramserver.server.rpc.admission import Busy, Places
 from paramserver.server.rpc.backup import BackupService
 from paramserver.server.rpc.calls import Calls
 from paramserver.server.rpc.catalogue import CatalogueService
@@ -76,7 +76,7 @@ class Assembly:
         on_leading: Callable[[GroupId, int], None],
         blocking: Callable[[Callable[[], None]], Awaitable[None]],
         taken_up: Callable[[], None] = lambda: None,
-        tokens: Callable[[tuple[AccessToken, ...]], None] = lambda _: None,
+        tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None,
         secured: bool = False,
         told: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
@@ -126,6 +126,7 @@ class Assembly:
             cluster=cluster,
             node_uuid=identity.node_uuid,
             term=lambda: self.groups.leader(CATALOGUE_GROUP)[1] if CATALOGUE_GROUP in self.groups.hosted else 0,
+            leaders=self.shards,
         )
         self._internal = InternalService(self.groups, cluster, self._orders.order)
         freshness = Freshness(self.groups)
@@ -145,6 +146,7 @@ class Assembly:
         )
         limits = limits or Limits()
         self.busy = Busy(limits)
+        self._watchers = Places(limits.watchers_max, "clients watch this node", limits, self.busy)
         self.data = DataService(
             leaders=self.shards,
             groups=self.groups,
@@ -195,9 +197,9 @@ class Assembly:
                 members=lambda: self._members() if self._folder.activated else {},
             ).handlers(clients),
             self.data.handlers(clients),
-            WatchService(self.board, node=me.node, address=me.address, cluster=me.cluster, zone=me.zone).handlers(
-                clients
-            ),
+            WatchService(
+                self.board, self._watchers, node=me.node, address=me.address, cluster=me.cluster, zone=me.zone
+            ).handlers(clients),
             self.admin.handlers(nodes),
             self._internal.handlers(nodes),
         )

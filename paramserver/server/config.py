@@ -10,8 +10,9 @@ import ipaddress
 import os
 import socket
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.raft.config import RaftConfig
 from paramserver.consensus.runtime.options import RuntimeOptions, default_raft
 from paramserver.consensus.storage.options import WalOptions
@@ -36,6 +37,9 @@ READER_TIMEOUT_MS_MIN = 10
 NUMBER_MAX = 2**40
 FOLLOWER_BEHIND_BYTES = 32 << 20
 """A follower hears of commits later than its leader knows of them: twice what is on its way to it."""
+
+TOKEN_TRUST_MS_MIN = 30_000
+"""Several times what an election takes on a busy machine, and between two words of group 0's leader."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +89,8 @@ class NodeConfig:
     """A leader hands its group to the first of the group's voters when that has been well for this long; 0: never."""
     lease_ms: int = LEASE_MS
     """How long a silent worker keeps its rank."""
+    token_trust_ms: int = 300_000
+    """How long access tokens hold here without word from group 0's leader, which may have revoked them; 0: for ever."""
     zone: str = ""
     """Where this server stands, for workers that pull from near replicas; empty: nowhere in particular."""
     durability: str = DURABILITY
@@ -115,6 +121,8 @@ class NodeConfig:
     """Calls and streams of clients served at a time."""
     connections_max: int = Limits().connections_max
     """Connections of clients that are served at a time."""
+    identity_percent: int = Limits().identity_percent
+    """Of the four bounds above, for one identity: a token, or else a certificate, or else a host."""
     pulls_bytes_max: int = Limits().pulls_bytes_max
     """Blocks being written to pulls."""
     replies_bytes_max: int = Limits().replies_bytes_max
@@ -160,6 +168,8 @@ class NodeConfig:
             problems.append("data_dir is missing: name the folder where this node keeps its log")
         if not LEASE_MS_MIN <= self.lease_ms <= LEASE_MS_MAX:
             problems.append(f"lease_ms is {self.lease_ms}; expected {LEASE_MS_MIN} to {LEASE_MS_MAX}")
+        if 0 < self.token_trust_ms < TOKEN_TRUST_MS_MIN:
+            problems.append(f"token_trust_ms is {self.token_trust_ms}; expected 0, or at least {TOKEN_TRUST_MS_MIN}")
         problems += self._durability_problems()
         problems += self._flow_problems()
         if self.zone:
@@ -202,6 +212,7 @@ class NodeConfig:
         usual = Limits()
         return Limits(
             connections_max=self.connections_max,
+            identity_percent=self.identity_percent,
             calls_max=self.calls_max,
             streams_max=self.streams_max,
             pulls_max=self.pulls_max,
@@ -316,7 +327,8 @@ class NodeConfig:
         least |= dict.fromkeys(("pulls_bytes_max", "replies_bytes_max"), WINDOW_BYTES_MIN)
         least |= dict.fromkeys(("window_blocks", "streams_max", "pulls_max", "calls_max", "connections_max"), 1)
         least |= {"reader_timeout_ms": READER_TIMEOUT_MS_MIN, "snapshot_log_bytes_max": WINDOW_BYTES_MIN}
-        most = {"stream_window_bytes": STREAM_WINDOW_BYTES_MAX, "calls_max": CALLS_MAX}
+        least["identity_percent"] = 1
+        most = {"stream_window_bytes": STREAM_WINDOW_BYTES_MAX, "calls_max": CALLS_MAX, "identity_percent": 100}
         problems = []
         for name, low in least.items():
             value, high = getattr(self, name), most.get(name, NUMBER_MAX)

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.storage.clean_shutdown import open_log
+from paramserver.consensus.storage.direct import DirectFileSystem
 from paramserver.consensus.storage.filesystem import DirectoryLock, OsFileSystem
 from paramserver.consensus.storage.identity import Listed, NodeIdentity, load_or_create
 from paramserver.consensus.storage.interface import FileSystem, Recovery
@@ -60,7 +61,7 @@ class Disk:
     @classmethod
     def open(cls, config: NodeConfig, filesystem: FileSystem | None = None) -> Disk:
         """Raises `StorageError`, `CannotUse`."""
-        folder, filesystem = config.data_dir, filesystem or OsFileSystem()
+        folder, filesystem = config.data_dir, filesystem or filesystem_for(config)
         try:
             lock = DirectoryLock(folder)
         except OSError as error:
@@ -101,6 +102,11 @@ class Disk:
         if recovery.damage:
             log.error("log: %s", recovery.damage)
         return cls(lock, filesystem, identity, wal, recovery, snapshots, directory, listed, moved)
+
+
+def filesystem_for(config: NodeConfig) -> FileSystem:
+    """Under `replicated` a write is answered before the disk has it, which takes the page cache."""
+    return OsFileSystem() if config.durability == REPLICATED else DirectFileSystem()
 
 
 def _moved(identity: NodeIdentity, listed: Listed, recorded: Mapping[NodeId, str]) -> dict[NodeId, tuple[bytes, str]]:

@@ -73,11 +73,11 @@ class Hosting:
         changed: Callable[[int], None],
         blocking: Callable[[Callable[[], None]], Awaitable[None]] = asyncio.to_thread,
         taken_up: Callable[[], None] = lambda: None,
-        tokens: Callable[[tuple[AccessToken, ...]], None] = lambda _: None,
+        tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None,
     ) -> None:
-        """`tokens`: is told all access tokens of the cluster, whenever something changes. `taken_up`: called when group
-        0 has the present address of every node on record (touches the disk). `blocking`: runs what touches the disk
-        outside the event loop."""
+        """`tokens`: is told all access tokens of the cluster, and whether it is told again every few seconds.
+        `taken_up`: called when group 0 has the present address of every node on record (touches the disk).
+        `blocking`: runs what touches the disk outside the event loop."""
         self._blocking = blocking
         self._taken_up = taken_up
         self._tokens = tokens
@@ -94,6 +94,8 @@ class Hosting:
         self.admitted = asyncio.Event()
         """Set once group 0 has admitted this node to the cluster, now or before a restart."""
         self._begun = False
+        self._repeats = False
+        """As in the saved directory. An upgrade of group 0's leader changes it without a new version."""
         self._under_way: dict[GroupId, tuple[int, asyncio.Task[None]]] = {}
         """For each group the replica that is being created (its id) or deleted (its negative id): one at a time."""
         self.removed = False
@@ -106,7 +108,8 @@ class Hosting:
     async def remember(self, directory: pb.Directory) -> None:
         """Take over the directory that was saved before the restart."""
         nodes, members = _parts(directory)
-        self._tokens(tuple(protos.to_token(token) for token in directory.tokens))
+        self._repeats = directory.repeats
+        self._tokens(tuple(protos.to_token(token) for token in directory.tokens), directory.repeats)
         nodes = await self._told(directory.version, nodes, members)
         self._avoid(nodes)
         me = self._groups.nodes.get(self._groups.node)
@@ -150,6 +153,8 @@ class Hosting:
         nodes: tuple[Node, ...],
         members: dict[GroupId, Members],
         tokens: tuple[AccessToken, ...] = (),
+        *,
+        repeats: bool = False,
     ) -> None:
         async with self._turn:
             if version < self._groups.directory:
@@ -162,10 +167,12 @@ class Hosting:
                 nodes=[protos.from_node(node) for node in nodes],
                 groups=[protos.from_members(group, one) for group, one in members.items()],
                 tokens=[protos.from_token(token) for token in tokens],
+                repeats=repeats,
             )
-            self._tokens(tokens)
-            if version > self._groups.directory:
+            self._tokens(tokens, repeats)
+            if version > self._groups.directory or repeats != self._repeats:
                 await self._keep(told)
+                self._repeats = repeats
             nodes = await self._told(version, nodes, members)
             self._avoid(nodes)
             await self._reach(nodes)

@@ -25,12 +25,15 @@ SUMS = "sums"
 ELASTIC = "elastic"
 PUBLISHED = "published"
 RESTORED = "restored"
+CUT = "cut"
+PARTS = "parts"
 SUMS_ANSWER = "b57621db716ba195e39e699a3d23002f"
 """Of the sum over ranks (`paramserver/wire/tree.py`)."""
 ELASTIC_ANSWER = "a1bc093bcad791dc105338323ae62703"
 """Of the same sum over those that are there."""
-KNOWN_COMMANDS = {PUBLISHED: "00000000000000000000000000000001", RESTORED: "00000000000000000000000000000001"}
-"""Publishing and restoring compute nothing: that a server says this tells that it knows the commands."""
+KNOWN_COMMANDS = dict.fromkeys((PUBLISHED, RESTORED, CUT, PARTS), "00000000000000000000000000000001")
+"""These compute nothing: that a server says this tells that it knows the commands, and of `PARTS` what they do to the
+parts of one whole."""
 ROUNDS = "rounds"
 ROUNDS_ANSWER = "507e4e6225bbfd1fe75fdac2bf66ea61"
 """Of the same sum with weights."""

@@ -41,6 +41,7 @@ from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.graceful_stop import hand_over
+from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.known_answers import check_arithmetic, known_answers, needed
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
@@ -53,6 +54,7 @@ from paramserver.server.observe.watchers import Watchers
 from paramserver.server.rpc.admin import Identity
 from paramserver.server.rpc.admission import Admission
 from paramserver.server.rpc.calls import Calls
+from paramserver.server.rpc.connections import Connection
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.unary_client import UnaryClient
@@ -248,6 +250,7 @@ class Node:
         self._tasks.append(asyncio.create_task(self._compare_states(), name="comparing states"))
         self._tasks.append(asyncio.create_task(self._alarms.tell_full_disk(), name="telling of a full disk"))
         self._tasks.append(asyncio.create_task(self._files.run(), name="open files"))
+        self._tasks.append(asyncio.create_task(self._idle_connections.run(), name="idle connections"))
         introduced = asyncio.create_task(self._introduced())
         stopped = asyncio.create_task(stop.wait())
         await asyncio.wait({introduced, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -398,10 +401,14 @@ class Node:
         check = checker(self._disk.cluster, config.address)
         clients = Calls(self._counters, self._admission, part_ms=limits.reader_timeout_ms, check=check)
         others = Admission(Limits(connections_max=UNBOUNDED, calls_max=UNBOUNDED))
-        self._files = file_limit.OpenFiles(
-            node=config.node,
-            port=int(config.bind.rpartition(":")[2]),
-            served=lambda: self._admission.served | others.served,
+        port = int(config.bind.rpartition(":")[2])
+
+        def served() -> set[Connection]:
+            return self._admission.served | others.served
+
+        self._files = file_limit.OpenFiles(node=config.node, port=port, served=served)
+        self._idle_connections = IdleConnections(
+            port=port, share=limits.share(limits.connections_max), served=served, counters=self._counters
         )
         self._counters.include("loop_lag_", self._lag.counts)
         self._counters.include("peers_dropped_", lambda: self._transport.dropped)
@@ -430,6 +437,7 @@ class Node:
                 steps=self._steps,
                 disk=DiskSpace(config.data_dir, log="wal", snapshots="snapshots"),
                 names=config.host_names,
+                catalogue=lambda: parts.catalogue.models.values(),
             )
         except OSError as error:
             raise CannotStart(
@@ -443,9 +451,8 @@ class Node:
 
     def _gauges(self) -> dict[str, float]:
         data, admission, sums = self._parts.data, self._admission, self._parts.sum_window
-        bound = self.memory(
-            streams=data.streams + data.initial_streams, calls=admission.calls, connections=admission.connections
-        )
+        streams = data.streams.taken + data.initial_streams.taken
+        bound = self.memory(streams=streams, calls=admission.calls, connections=admission.connections)
         return {
             **self._lag.gauges(),
             "control_lag_ms_max": self._ticker.lag_ms_max,

@@ -19,13 +19,12 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc.aio
 
 from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED, IdentityMismatch, StorageError, UnknownFormat
-from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.transport.grpc.arguments import server_options
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.logs import log_to_stderr
 from paramserver.server import file_limit
 from paramserver.server.config import NodeConfig
-from paramserver.server.disk import CannotUse, Disk
+from paramserver.server.disk import CannotUse, Disk, filesystem_for
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.node import Node
 from paramserver.server.security import handshakes
@@ -36,7 +35,7 @@ from paramserver.server.security.tokens import Tokens
 from paramserver.server.start_errors import CannotStart, bind
 from paramserver.text import escape
 from paramserver.wire import tls
-from paramserver.wire.allocator import collect_seldom, give_back_free_memory, keep_memory
+from paramserver.wire.allocator import give_back_free_memory, keep_memory
 
 log = logging.getLogger("paramserver")
 
@@ -72,7 +71,6 @@ def run(config: NodeConfig) -> int:
         )
     log.info(keep_memory())
     file_limit.begin(config.connections_max)
-    collect_seldom()
     try:
         return asyncio.run(_serve(config))
     except (CannotStart, CannotUse) as error:
@@ -130,14 +128,14 @@ async def _serve(config: NodeConfig) -> int:
         shown = None if certificates is None else credentials(certificates)
     except tls.BadCertificates as error:
         raise CannotStart(str(error)) from None
-    tokens = Tokens()
+    tokens = Tokens(trust_s=config.token_trust_ms / 1000)
     gate = Gate(tokens, secured=certificates is not None, tell=sockets.tell)
     server = grpc.aio.server(options=arguments, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(gate,))
     bind(server, config.bind, shown)
     injection = _injection(config)
     if injection is not None:
         injection.watch(loop)
-    disk = Disk.open(config, None if injection is None else injection.filesystem(OsFileSystem()))
+    disk = Disk.open(config, None if injection is None else injection.filesystem(filesystem_for(config)))
     give_back_free_memory()
     try:
         node = Node(config, disk, server, transport_options, loop, injection, sockets, tokens)

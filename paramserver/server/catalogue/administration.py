@@ -9,9 +9,9 @@ planned on a survey made for it, and a dry run ends there; a plan is recorded as
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from typing import TypeAlias
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.server.catalogue import planning
 from paramserver.server.catalogue.machine import CatalogueMachine

@@ -7,11 +7,11 @@ Protobuf stops here: the machine sees the frozen values below.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Payload
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.placement import (
@@ -209,11 +209,16 @@ class PublishVersion:
     keep_bytes: int = 0
     """Of whole versions and deltas together; 0: no bound."""
     held: bytes = b""
-    """Weights that are being read now, as the leader knows: ids of 8 bytes each."""
+    """Versions that are being read now, as the leader knows: ids of their weights and deltas, 8 bytes
+    each."""
     later_whole: int = 0
     """As `weights`: the whole of version `later_version`, which was published as a delta; 0: none."""
     later_epoch: int = 0
     later_version: int = 0
+    parts: int = 0
+    """Of a whole: how many parts hold this version; 0: it has none, or some node does not know of them."""
+    of_whole: bool = False
+    """It is a part, which keeps what readers have of the whole: set by the leader once every node knows that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +229,10 @@ class RollBack:
     generation: int
     lease_epoch: int
     version: int
+    rollbacks: int = 0
+    """Of which the caller knows."""
+    together: bool = False
+    """The whole and all its parts: set by the leader once every node knows that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +257,14 @@ class RestoreHistory:
     generation: int
     rounds: tuple[Round, ...] = ()
     epochs: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class TakeCut:
+    """Pin all these models for `session`, or none. Its pins of before end."""
+
+    session: SessionId
+    pins: tuple[PinModel, ...]
 
 
 ClientCommand: TypeAlias = (
@@ -277,6 +294,7 @@ Command: TypeAlias = (
     | PinAdvanced
     | SetRoster
     | RestoreHistory
+    | TakeCut
     | PlacementCommand
     | AccessToken
     | RevokeToken
@@ -362,6 +380,9 @@ def encode(envelope: Envelope) -> bytes:
                     epochs=history.epochs,
                 )
             )
+        case TakeCut(session, wishes):
+            pins = [pb.PinWish(model=one.model, generation=one.generation, step=one.step) for one in wishes]
+            message.take_cut.CopyFrom(pb.TakeCut(session=session, pins=pins))
         case plain:
             fill(getattr(message, _PLAIN_NAMES[type(plain)]), plain)
     return PREFIX + message.SerializeToString(deterministic=True)
@@ -403,6 +424,9 @@ def _command(message: pb.CatalogueCommand) -> Command:
             return SetRoster(roster.model, roster.generation, roster.view, roster.round, on_it, before)
         case "restore_history":
             return history_of(message.restore_history)
+        case "take_cut":
+            cut = message.take_cut
+            return TakeCut(cut.session, tuple(PinModel(one.model, one.generation, one.step) for one in cut.pins))
         case None:
             raise BadCommand("an unknown kind of command")
         case plain:

@@ -15,8 +15,8 @@ import hashlib
 import logging
 import os
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, Committed, Outcome, Refused
 from paramserver.server.catalogue import commands
@@ -33,7 +33,9 @@ from paramserver.server.catalogue.commands import (
     ReleaseRank,
     ShardCreated,
     ShardDeleted,
+    TakeCut,
 )
+from paramserver.server.catalogue.cuts import Cut, Cuts
 from paramserver.server.catalogue.leases import LEASE_MS, LeaseClock, LeaseKey
 from paramserver.server.catalogue.lifecycle import Lifecycle
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -47,13 +49,17 @@ from paramserver.server.catalogue.rounds import Rounds
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied, Session
 from paramserver.server.catalogue.state import AccessToken, Model, ModelId, Node, SessionId
 from paramserver.server.catalogue.tokens import RevokeToken
+from paramserver.server.known_answers import CUT
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.protos import View
 from paramserver.wire.spec import Mode
+from paramserver.wire.versions import needed_together
 
 log = logging.getLogger(__name__)
 
 LEASE_CHECK_MS = 200
+REMIND_MS = 5000
+"""How often nodes are told again which access tokens there are."""
 TOLD_MS = 1000
 TOLD_CHECK_S = 0.01
 MOVED_CHECK_S = 1.0
@@ -92,6 +98,7 @@ class Leadership:
     term: int
     reconciler: ShardReconciler
     administration: Administration | None
+    cuts: Cuts | None
     tasks: list[asyncio.Task[None]]
 
 
@@ -138,6 +145,10 @@ class CatalogueLeader:
         self._held: dict[ModelId, int] = {}
         """Published weights that are being read, and until when (ms) they stay for that. Readers renew it, so that the
         next leader learns of them."""
+        self._cut: set[ModelId] = set()
+        """Published weights that the last cut needs. They stay before others do."""
+        self.cutting = asyncio.Lock()
+        """Nothing is published until what a cut needs is held."""
         self._news = asyncio.Event()
         """Set, and replaced by a new one, when something was applied or this node stopped leading."""
         self.changes = Changes(self)
@@ -165,7 +176,8 @@ class CatalogueLeader:
         administration = self._administration(node_client) if node_client is not None else None
         if node_client is not None and self._told is not None:
             tasks.append(asyncio.create_task(self._follow(node_client, self._told), name="moved nodes of group 0"))
-        self._leadership = Leadership(term, reconciler, administration, tasks)
+        cuts = Cuts(self._machine, node_client, reconciler, self._take_cut) if node_client is not None else None
+        self._leadership = Leadership(term, reconciler, administration, cuts, tasks)
         self._carry_out()
 
     def deposed(self, term: int) -> None:
@@ -230,6 +242,7 @@ class CatalogueLeader:
 
     def describe(self, *, name: str = "", model: ModelId = 0) -> Model:
         self.require_leadership()
+        name = self._machine.known_as(name)
         found = self._machine.models.get(model) if model else self._machine.named(name)
         if found is None or (name and found.spec.name != name):
             field = "model" if model else "name"
@@ -243,12 +256,15 @@ class CatalogueLeader:
         return found
 
     def hold(self, weights: ModelId) -> None:
-        self._held[weights] = self._now_ms() + HOLD_MS
+        self._held[weights] = max(self._held.get(weights, 0), self._now_ms() + HOLD_MS)
 
     def held(self, model: ModelId) -> bytes:
-        """As `PublishVersion.held`: the oldest ones of that model."""
+        """As `PublishVersion.held`: those of the last cut, and the oldest ones of that model."""
         self._held = {one: until for one, until in self._held.items() if until > self._now_ms()}
-        read = [one.weights for one in self.describe(model=model).published if one.weights in self._held]
+        # Servers of before don't look for deltas there, and all have to keep the same.
+        deltas = not self.lacking(CUT)
+        models = (held for one in self.describe(model=model).published for held in (one.weights, one.delta * deltas))
+        read = sorted((one for one in models if one in self._held), key=lambda one: one not in self._cut)
         return b"".join(one.to_bytes(8, "little") for one in read[:HELD_MAX])
 
     async def newer_published(self, name: str, than: tuple[int, int], wait_ms: int) -> None:
@@ -290,7 +306,8 @@ class CatalogueLeader:
         initialization_epoch: int,
         pin: int = 0,
     ) -> View:
-        """Not logged. With `initialization_epoch` or `pin` it is that lease, else the rank's."""
+        """Not logged. With `initialization_epoch` or `pin` it is that lease, else the rank's. One pin renews all of the
+        session, as a cut has one of each model."""
         self.require_leadership()
         self._authenticate(caller)
         found = self.describe(model=model)
@@ -299,6 +316,8 @@ class CatalogueLeader:
             ours = now is not None and now.session == caller.session and now.number == pin
             key = LeaseKey(model, 0, pin, pin=True)
             current = now.number if now is not None else 0
+            if ours:
+                self._renew_pins(caller.session)
         elif initialization_epoch:
             lease = found.initialization
             ours = lease.session == caller.session and lease.epoch == initialization_epoch
@@ -322,6 +341,33 @@ class CatalogueLeader:
             )
         self.renewed(key)
         return found.view
+
+    def _renew_pins(self, session: SessionId) -> None:
+        for model in self._machine.models.values():
+            if model.pinned is not None and model.pinned.session == session:
+                self.renewed(LeaseKey(model.model, 0, model.pinned.number, pin=True))
+
+    async def cut(self, caller: Caller) -> Cut:
+        """Everything as it is at one moment. The pins are the caller's."""
+        leadership = self.require_leadership()
+        self._authenticate(caller)
+        if leadership.cuts is None:
+            raise Refusal(Reason.NOT_READY, "this server cannot reach other nodes")
+        cut = await leadership.cuts.take(caller.session)
+        self._renew_pins(caller.session)
+        return cut
+
+    async def _take_cut(self, command: TakeCut) -> None:
+        """The published versions of that moment are held until the caller says by itself that it reads them."""
+        async with self.cutting:
+            await self.commit(command)
+            published = [one for one in self._machine.models.values() if one.published]
+            heads = {one.spec.name: one.published[-1].version for one in published}
+            self._cut = set()
+            for model in published:
+                needed = needed_together(heads, model.spec.name)
+                self._cut |= {one.weights or one.delta for one in model.published if one.version in needed}
+            self._held.update(dict.fromkeys(self._cut, self._now_ms() + self.lease_ms))
 
     async def release(self, caller: Caller, model: ModelId, rank: int, lease_epoch: int) -> None:
         self.require_leadership()
@@ -490,8 +536,13 @@ class CatalogueLeader:
         log.info("%s %d of model %d: %s at step %d", what, reached.number, reached.model, stage, reached.step)
 
     async def _expire_leases(self) -> None:
+        reminded_ms = self._now_ms()
         while True:
             await asyncio.sleep(LEASE_CHECK_MS / 1000)
+            if self._machine.placement.tokens and self._now_ms() - reminded_ms >= REMIND_MS:
+                reminded_ms = self._now_ms()
+                if self._leadership is not None and self._leadership.administration is not None:
+                    self._leadership.administration.mover.remind()
             await self.expire_due()
 
     async def expire_due(self) -> None:

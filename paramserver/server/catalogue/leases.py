@@ -9,8 +9,8 @@ leader_without_quorum_goes_on). Renewals are not logged. Must not know: how comm
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import ExpireLease, PinAdvanced
 from paramserver.server.catalogue.state import Model, ModelId, PinStage
 
@@ -19,7 +19,8 @@ LEASE_MS = 10_000
 
 
 PIN_LIFE_MS = 30 * 60_000
-"""A pin ends after this time even if it is renewed, since it costs memory on every replica."""
+"""A pin ends after this time even if it is renewed, since it costs memory on every replica. When one ends, the
+time of the others begins anew: who saves a whole cluster releases one after the other."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +64,9 @@ class LeaseClock:
             return []
         held = list(_held(models))
         self._counted_from = {key: self._counted_from.get(key, now_ms) for key in held}
-        self._seen_from = {key: self._seen_from.get(key, now_ms) for key in held if key.pin}
+        pins = {key for key in held if key.pin}
+        known = self._seen_from if self._seen_from.keys() <= pins else {}
+        self._seen_from = {key: known.get(key, now_ms) for key in pins}
         return [_end(models, key) for key in held if self._over(key, now_ms)]
 
     def _over(self, key: LeaseKey, now_ms: int) -> bool:

@@ -8,9 +8,10 @@ command."""
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import (
     ClaimInitialization,
     CreateModel,
@@ -27,11 +28,12 @@ from paramserver.server.catalogue.models import load_problems
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
 from paramserver.server.catalogue.state import Model, ModelId
-from paramserver.server.known_answers import needed
+from paramserver.server.known_answers import PARTS, needed
 from paramserver.server.shard.commands import Loaded, OpenShard
 from paramserver.wire.errors import Reason, Refusal, refuse_problems
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import ModelSpec
+from paramserver.wire.versions import whole_name
 
 if TYPE_CHECKING:
     from paramserver.server.catalogue.leader import CatalogueLeader
@@ -62,6 +64,7 @@ class Lifecycle:
         """The model, complete in all its groups (M2 created-everywhere)."""
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
+        spec = replace(spec, name=self._machine.known_as(spec.name))
         existing = self._machine.named(spec.name)
         if existing is not None and existing.spec != spec:
             raise mismatch(existing.spec, spec)
@@ -83,6 +86,7 @@ class Lifecycle:
         refuse_problems(spec.validate())
         if problems := load_problems(loaded):
             raise Refusal(Reason.INVALID, problems)
+        spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
         try:
             answer = await self._commit_spec(caller, LoadModel(spec, loaded))
@@ -198,12 +202,22 @@ class Lifecycle:
             for found, epoch in models:
                 self._check_initialization_lease(found, caller, epoch)
             await asyncio.gather(*(self._refuse_incomplete(reconciler, *one, opens=True) for one in models))
-        await self._leader.commit_for(caller, replace(command, held=self._leader.held(command.model)))
+        async with self._leader.cutting:
+            pass  # from here to the proposal nobody else runs
+        name, knows_parts = self._leader.describe(model=command.model).spec.name, not self._leader.lacking(PARTS)
+        told = replace(
+            command,
+            held=self._leader.held(command.model),
+            parts=command.parts if knows_parts else 0,
+            of_whole=knows_parts and whole_name(name) != name,
+        )
+        await self._leader.commit_for(caller, told)
         return self._leader.describe(model=command.model)
 
     async def roll_back(self, caller: Caller, command: RollBack) -> Model:
         self._leader.require_leadership()
-        await self._leader.commit_for(caller, command)
+        together = not self._leader.lacking(PARTS)
+        await self._leader.commit_for(caller, replace(command, together=together))
         return self._leader.describe(model=command.model)
 
     @staticmethod

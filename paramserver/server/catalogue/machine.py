@@ -43,6 +43,7 @@ from paramserver.server.catalogue.commands import (
     SetRoster,
     ShardCreated,
     ShardDeleted,
+    TakeCut,
     decode,
 )
 from paramserver.server.catalogue.placement import (
@@ -65,7 +66,6 @@ from paramserver.server.catalogue.state import (
     Model,
     ModelId,
     Node,
-    PublishedVersion,
     SessionId,
 )
 from paramserver.server.catalogue.tokens import RevokeToken, change
@@ -127,6 +127,9 @@ class CatalogueMachine:
 
     def named(self, name: str) -> Model | None:
         return table.named(self.models.values(), name)
+
+    def known_as(self, name: str) -> str:
+        return table.known_as(self.models.values(), name)
 
     def being_loaded(self, name: str) -> Model | None:
         return table.being_loaded(self.models.values(), name)
@@ -214,6 +217,8 @@ class CatalogueMachine:
                 return self._roster(command)
             case RestoreHistory():
                 return self._restore_history(command)
+            case TakeCut():
+                return self._cut(command)
             case _ if session == 0:
                 return refusal(Reason.UNKNOWN_SESSION, "this command needs a session")
             case _:
@@ -470,6 +475,14 @@ class CatalogueMachine:
             self._put(changed)
         return answer
 
+    def _cut(self, command: TakeCut) -> Answer:
+        changed = pins.cut(self.models, command)
+        if isinstance(changed, Answer):
+            return changed
+        for model in changed:
+            self._put(model)
+        return Answer(ok=True)
+
     # --- published versions
 
     def _publish(self, command: PublishVersion, session: SessionId) -> Answer:
@@ -485,7 +498,8 @@ class CatalogueMachine:
         later = self._find(command.later_whole) if command.later_whole else None
         if isinstance(later, Answer):
             return later
-        published = publishing.publish(model, weights, delta, later, command, session)
+        related = publishing.relatives(self.models.values(), model) if command.parts or command.of_whole else {}
+        published = publishing.publish(model, weights, delta, later, command, session, related)
         if isinstance(published, Answer):
             return published
         sent = ((weights, command.weights_epoch), (delta, command.delta_epoch), (later, command.later_epoch))
@@ -494,26 +508,32 @@ class CatalogueMachine:
         if opened.ok:
             for one in more:
                 self._open(one, session)
-            self._put_published(model, published, {command.delta, command.later_whole} - {0})
+            self._put_published(replace(model, published=published), {command.delta, command.later_whole} - {0})
         return opened
 
     def _roll_back(self, command: RollBack, session: SessionId) -> Answer:
         model = self._find(command.model, command.generation)
         if isinstance(model, Answer):
             return model
-        published = publishing.roll_back(model, command, session)
-        if isinstance(published, Answer):
-            return published
-        self._put_published(model, published)
+        if command.together:
+            related = publishing.relatives(self.models.values(), model)
+            changed = publishing.roll_back_together(related.values(), model, command, session)
+            if isinstance(changed, Answer):
+                return changed
+        else:  # as servers did that knew nothing of parts: the log may be theirs
+            published = publishing.roll_back(model, command, session)
+            if isinstance(published, Answer):
+                return published
+            changed = (replace(model, published=published),)
+        for one in changed:
+            self._put_published(one)
         return Answer(ok=True)
 
-    def _put_published(
-        self, model: Model, published: tuple[PublishedVersion, ...], opened: Set[ModelId] = frozenset()
-    ) -> None:
-        """`opened`: for it, and may not be kept."""
-        self._put(replace(model, published=published))
-        kept = {number for one in published for number in one.models}
-        before = {number for one in model.published for number in one.models} | opened
+    def _put_published(self, model: Model, opened: Set[ModelId] = frozenset()) -> None:
+        """With the versions that it has from now on. `opened`: for it, and may not be kept."""
+        kept = {number for one in model.published for number in one.models}
+        before = {number for one in self.models[model.model].published for number in one.models} | opened
+        self._put(model)
         self._remove_versions(sorted(before - kept))
 
     # --- rounds

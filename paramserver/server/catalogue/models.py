@@ -35,7 +35,8 @@ from paramserver.server.shard.commands import Loaded
 from paramserver.wire.errors import Reason
 from paramserver.wire.frames import STEP_MAX
 from paramserver.wire.protos import View
-from paramserver.wire.spec import rate_problems
+from paramserver.wire.spec import composed, rate_problems
+from paramserver.wire.versions import SEPARATOR
 
 
 def named(models: Iterable[Model], name: str) -> Model | None:
@@ -45,6 +46,22 @@ def named(models: Iterable[Model], name: str) -> Model | None:
 def being_loaded(models: Iterable[Model], name: str) -> Model | None:
     """The model that is being loaded, and takes that name when it is opened."""
     return next((model for model in models if model.spec.name == name and model.loading), None)
+
+
+def known_as(models: Iterable[Model], name: str) -> str:
+    """How a request's model is called here. Not for use in apply: there names are compared letter by letter, as servers
+    of all versions do, so a cluster may hold names that were not composed."""
+    if name.isascii():
+        return name
+    names = {model.spec.name for model in models}
+    if name in names:
+        return name
+    wanted = composed(name)
+    for one in names:
+        if composed(one) == wanted:
+            return one
+    beside, separator, version = wanted.rpartition(SEPARATOR)
+    return known_as(models, beside) + separator + version if separator else wanted
 
 
 def new(

@@ -7,13 +7,14 @@ refuses it if another one is in force by then. Must not know: how nodes are aske
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Protocol
 
 from paramserver.consensus.core.configuration import members_of, next_replica_of, node_of
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
 from paramserver.server.catalogue.placement import FIRST_REPLICA, Placement
-from paramserver.server.catalogue.state import Node
+from paramserver.server.catalogue.state import ModelId, Node
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,3 +126,10 @@ class NodeClient(Protocol):
 
     async def transfer(self, observed: ObservedGroup, to: ReplicaId) -> None:
         """Returns when `to` leads."""
+
+    async def pause(self, observed: ObservedGroup, cut: int) -> Mapping[ModelId, int]:
+        """Have the group's leader take no more contributions. Returns the highest version of each model's blocks there,
+        once nothing changes them any more."""
+
+    async def resume(self, observed: ObservedGroup, cut: int) -> None:
+        """Raises `Refusal` also if the group did not stand still since that pause."""

@@ -1,24 +1,24 @@
 """Pins of whole models, as group 0 decides them (R4 pinned-step).
 
 Owns the effect of each command on a model. Invariants: one pin a model, so it costs at most the model's weights and
-optimizer state once more; at most `PINS_MAX` in the cluster; its step only rises, and only until all groups have it;
-the session that asked for it ends it, or group 0's leader when its time is over. Pure functions. Must not know: clocks,
-who proposes them.
+optimizer state once more; at most `PINS_MAX` in the cluster, or one cut's; its step only rises, and only until all
+groups have it; the session that asked for it ends it, or group 0's leader when its time is over. Pure functions. Must
+not know: clocks, who proposes them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from paramserver.server.catalogue.commands import PinAdvanced, PinModel, ReleasePin
+from paramserver.server.catalogue.commands import PinAdvanced, PinModel, ReleasePin, TakeCut
 from paramserver.server.catalogue.sessions import Answer, refusal
-from paramserver.server.catalogue.state import Model, Pin, PinStage, SessionId
+from paramserver.server.catalogue.state import Model, ModelId, Pin, PinStage, SessionId
 from paramserver.wire.errors import Reason
 from paramserver.wire.frames import STEP_MAX
 
 PINS_MAX = 4
-"""Models pinned in a cluster at a time."""
+"""Models pinned in a cluster at a time, one by one. A cut pins all of them."""
 
 
 def place(model: Model, command: PinModel, session: SessionId, models: Iterable[Model]) -> tuple[Model, Answer]:
@@ -35,6 +35,22 @@ def place(model: Model, command: PinModel, session: SessionId, models: Iterable[
         return model, refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's bound")
     number = model.pin.number + 1 if model.pin is not None else 1
     return replace(model, pin=Pin(number, command.step, session)), Answer(ok=True, value=number)
+
+
+def cut(models: Mapping[ModelId, Model], command: TakeCut) -> list[Model] | Answer:
+    """All models of the cut, pinned."""
+    changed = []
+    for wish in command.pins:
+        model = models.get(wish.model)
+        if model is None or model.generation != wish.generation or not model.open:
+            return refusal(Reason.CONFLICT, f"model {wish.model} came or went meanwhile")
+        held = model.pinned
+        if held is not None and held.session != command.session:
+            message = f"version {held.step} of model {model.spec.name!r} is being saved by another"
+            return refusal(Reason.CONFLICT, message, holder=held.session)
+        number = model.pin.number + 1 if model.pin is not None else 1
+        changed.append(replace(model, pin=Pin(number, wish.step, command.session)))
+    return changed
 
 
 def advance(model: Model, command: PinAdvanced) -> tuple[Model, Answer]:

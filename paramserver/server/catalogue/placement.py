@@ -10,10 +10,11 @@ nodes, members or tokens. Deterministic, values immutable. Must not know: how a 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from enum import IntEnum
 from typing import TypeAlias
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import AccessToken, Node, NodeState

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
 from paramserver.server.catalogue.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement import Placement, Reshape, WantedMove

@@ -140,6 +140,7 @@ def from_directory(placement: Placement) -> pb.Directory:
         nodes=[from_node(node) for node in placement.nodes.values()],
         groups=[from_members(group, members) for group, members in placement.groups.items()],
         tokens=[from_token(token) for token in placement.tokens.values()],
+        repeats=True,
     )
 
 
@@ -228,6 +229,7 @@ def from_model(model: Model) -> pb.ModelDescription:
             for one in model.rates
         ],
         published=map(from_published, model.published),
+        rollbacks=model.rollbacks,
     )
 
 

@@ -9,7 +9,7 @@ by deltas from a whole one. Must not know: what the bytes mean.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 
 from paramserver.server.catalogue.commands import PublishVersion, RollBack
@@ -17,7 +17,7 @@ from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import Model, ModelId, PublishedVersion, SessionId
 from paramserver.wire.errors import Reason
 from paramserver.wire.spec import Mode
-from paramserver.wire.versions import SEPARATOR, rests_on
+from paramserver.wire.versions import SEPARATOR, part_name, rests_on, whole_name
 
 
 def publish(
@@ -27,9 +27,10 @@ def publish(
     later_whole: Model | None,
     command: PublishVersion,
     session: SessionId,
+    relatives: Mapping[str, Model],
 ) -> tuple[PublishedVersion, ...] | Answer:
     """The caller opens `weights`, or without it `delta`, and refuses if that is not possible; then it opens the others,
-    which is possible."""
+    which is possible. `relatives`: the whole and its parts by name, if the command says that there are any."""
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced
     name, version = model.spec.name, command.version
@@ -50,6 +51,10 @@ def publish(
         same = version == head.version and command.digest == head.digest
         message = f"version {version} of {name!r} is {'published' if same else 'not above the newest'}, {head.version}"
         return refusal(Reason.CONFLICT, message, value=head.version)
+    for part in range(command.parts):
+        there = relatives.get(part_name(name, part))
+        if there is None or version not in available(there.published):
+            return refusal(Reason.CONFLICT, f"part {part} of {name!r} does not have version {version} any more")
     if weights is None and (delta is None or head is None or head.layout != command.layout):
         return refusal(Reason.INVALID, f"version {version} of {name!r} is a delta of nothing that is kept")
     epoch = 1 if head is None else head.epoch + (head.layout != command.layout)
@@ -69,14 +74,21 @@ def publish(
         else one
         for one in model.published
     )
-    return _kept((*before, made), command)
+    whole = relatives.get(whole_name(name)) if command.of_whole else None
+    return _kept((*before, made), command, available(whole.published) if whole is not None else {})
 
 
-def _kept(published: tuple[PublishedVersion, ...], command: PublishVersion) -> tuple[PublishedVersion, ...]:
+def _kept(
+    published: tuple[PublishedVersion, ...], command: PublishVersion, whole: Container[int] = ()
+) -> tuple[PublishedVersion, ...]:
     """Of these versions what is to stay (P4 bounded-versions): the newest ones, with the whole version and the deltas
     that each rests on; what is being read; and deltas as far as they lead to the newest without a gap. All but the
-    newest only where there is room. The version from which a delta leads on stays without weights."""
+    newest only where there is room. The version from which a delta leads on stays without weights.
+
+    `whole`: versions that the whole has, if this is a part of it. The newest of them stays, however many this part is
+    ahead."""
     newest = len(published) - 1
+    whole_now = next((at for at in range(newest, -1, -1) if published[at].version in whole), newest)
     room = command.keep_bytes or sum(one.kept_bytes for one in published)
     wholes: set[int] = set()
     deltas: set[int] = set()
@@ -88,20 +100,27 @@ def _kept(published: tuple[PublishedVersion, ...], command: PublishVersion) -> t
             return False
         more = set(range(base + 1, place + 1)) - deltas
         size = sum(published[at].delta_size for at in more) + (published[base].size if base not in wholes else 0)
-        if size > room and place != newest:
+        if size > room and place not in (newest, whole_now):
             return False
         room -= size
         wholes.add(base)
         deltas.update(more)
         return True
 
+    keeps(newest)
+    keeps(whole_now)
     left = max(1, command.keep)
     for place in range(newest, -1, -1):
         left -= left > 0 and keeps(place)
     read = {int.from_bytes(command.held[at : at + 8], "little") for at in range(0, len(command.held), 8)}
     for place in range(newest, -1, -1):
-        if published[place].weights in read:
+        if not read.isdisjoint(published[place].models) or published[place].version in whole:
             keeps(place)
+        # Its reader knows the version by this delta, also when its whole has come since.
+        one = published[place]
+        if one.delta and one.delta in read and place not in deltas and one.delta_size <= room:
+            room -= one.delta_size
+            deltas.add(place)
     for place in range(newest, max(-1, newest - command.keep_deltas), -1):
         one = published[place]
         if place not in deltas and (not one.delta or one.delta_size > room):
@@ -124,7 +143,7 @@ def roll_back(model: Model, command: RollBack, session: SessionId) -> tuple[Publ
     """Later versions go. Asked again for the newest one it changes nothing."""
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced
-    there = {one.version: at for at, one in enumerate(model.published) if rests_on(model.published, at) is not None}
+    there = available(model.published)
     place = there.get(command.version)
     if place is None:
         kept = ", ".join(map(str, there)) or "none"
@@ -133,6 +152,52 @@ def roll_back(model: Model, command: RollBack, session: SessionId) -> tuple[Publ
         return model.published
     to, head = model.published[place], model.published[-1]
     return (*model.published[:place], replace(to, epoch=head.epoch + 1))
+
+
+def roll_back_together(
+    relatives: Iterable[Model], model: Model, command: RollBack, session: SessionId
+) -> tuple[Model, ...] | Answer:
+    """As `roll_back`, of a whole and all its parts, of which `model` is one (P1 whole-versions). Returns those that
+    change. Publishers of the others lose their leases, so that none goes on from what is gone: each learns of the
+    rollback when it takes its lease again, and asks for the same one, which then changes nothing."""
+    rolled = roll_back(model, command, session)
+    if isinstance(rolled, Answer):
+        return rolled
+    if rolled == model.published and command.rollbacks != model.rollbacks:
+        return ()
+    changed = [replace(model, published=rolled, rollbacks=model.rollbacks + 1)]
+    for one in relatives:
+        if one.model == model.model:
+            continue
+        published = one.published
+        if published and published[-1].version > command.version:
+            there = available(published)
+            # A part that nobody publishes is of another number of parts.
+            if command.version not in there and (one.leases[0].held or whole_name(one.spec.name) == one.spec.name):
+                return refusal(Reason.GONE, f"version {command.version} of {one.spec.name!r} is not kept")
+            last = max((at for version, at in there.items() if version <= command.version), default=-1)
+            epoch = published[-1].epoch + 1
+            published = tuple(
+                replace(kept, epoch=epoch) if at == last else kept for at, kept in enumerate(published[: last + 1])
+            )
+        ended = replace(one.leases[0], held=False)
+        changed.append(replace(one, published=published, rollbacks=one.rollbacks + 1, leases=(ended,)))
+    return tuple(changed)
+
+
+def relatives(models: Iterable[Model], model: Model) -> dict[str, Model]:
+    """By name: a whole and its parts, of which `model` is one."""
+    whole = whole_name(model.spec.name)
+    return {
+        one.spec.name: one
+        for one in models
+        if one.spec.mode is Mode.PUBLISHED and not one.loading and whole_name(one.spec.name) == whole
+    }
+
+
+def available(published: tuple[PublishedVersion, ...]) -> dict[int, int]:
+    """Versions that anybody can get, and their places."""
+    return {one.version: at for at, one in enumerate(published) if rests_on(published, at) is not None}
 
 
 def _fenced(model: Model, lease_epoch: int, session: SessionId) -> Answer | None:

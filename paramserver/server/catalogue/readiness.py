@@ -10,8 +10,8 @@ groups.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import SetRoster
 from paramserver.server.catalogue.rosters import next_round, stands_still
 from paramserver.server.catalogue.state import Member, Model, ModelId

@@ -84,6 +84,13 @@ class Mover:
             if node.then_remove and node.state is NodeState.DRAINING:
                 self._start(("remove", node.node), lambda node=node.node: self._remove(node))  # type: ignore[misc]
 
+    def remind(self) -> None:
+        """Tell every node of the directory again: who hears nothing for long honours no more access tokens, since they
+        may be revoked."""
+        for node in self._placement().nodes.values():
+            if node.state is not NodeState.REMOVED:
+                self._start(("directory", node.node), lambda node=node.node: self._tell(node))  # type: ignore[misc]
+
     def end(self) -> None:
         """Leadership is lost."""
         self._ended = True

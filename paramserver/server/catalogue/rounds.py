@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import SetRoster
 from paramserver.server.catalogue.readiness import Readiness, Standing
 from paramserver.server.catalogue.rosters import next_round, stands_still

@@ -11,8 +11,9 @@ from __future__ import annotations
 import hmac
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.state import SessionId
 from paramserver.wire.errors import Reason, Refusal
 

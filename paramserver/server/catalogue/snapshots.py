@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.consensus.storage.errors import UnknownFormat
 from paramserver.server.catalogue import protos
@@ -257,6 +257,7 @@ def _to_model(record: pb.ModelRecord) -> Model:
         pin=_to_pin(record.pin) if record.HasField("pin") else None,
         loaded=_to_loaded(record.loaded) if record.HasField("loaded") else None,
         published=protos.to_published(description.published),
+        rollbacks=description.rollbacks,
         rounds=tuple(map(protos.to_round, record.rounds)),
     )
 

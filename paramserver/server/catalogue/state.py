@@ -7,10 +7,10 @@ protobuf, clocks.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import TypeAlias
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.server.shard.commands import Loaded
 from paramserver.wire.block_runs import Runs
@@ -218,6 +218,8 @@ class Model:
     """None: its values are initial ones."""
     published: tuple[PublishedVersion, ...] = ()
     """Of a model of mode PUBLISHED: the versions that are kept, in ascending order. The last one is the head."""
+    rollbacks: int = 0
+    """How often `published` went back, or that of another part of the same whole."""
     rounds: tuple[Round, ...] = ()
     """The latest. One whose roster was made again stands there once for each."""
 

@@ -7,8 +7,9 @@ Must not know: what a role may do.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.placement import Placement
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import AccessToken

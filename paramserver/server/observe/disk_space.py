@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import dataclass
 from pathlib import Path
+
+from paramserver.consensus.core.dataclass import dataclass
 
 PERIOD_S = 5.0
 

@@ -16,8 +16,8 @@ from itertools import accumulate
 
 log = logging.getLogger(__name__)
 
-INTERVAL_MS = 20
-WINDOW = 3000
+INTERVAL_MS = 50
+WINDOW = 1200
 """Samples kept: one minute."""
 STEPS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500)
 """Bounds of the histogram."""

@@ -6,9 +6,11 @@ cost a few additions a frame and memory for WINDOW samples. Must not know: who a
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Mapping
-from dataclasses import astuple, dataclass, fields
+from dataclasses import astuple, fields
+
+from paramserver.consensus.core.dataclass import dataclass
 
 WINDOW_S = 10
 """Rates are of the last so many seconds, with a sample a second."""
@@ -76,6 +78,8 @@ class Load:
         self._models: OrderedDict[int, GroupLoad] = OrderedDict()
         self._done: dict[int, int] = {}
         """By model: blocks in and out until the last sample."""
+        self.push_streams: Counter[int] = Counter()
+        """Open ones by model."""
         self._samples: deque[tuple[float, Mapping[int, tuple[int, ...]]]] = deque(maxlen=WINDOW_S + 1)
 
     def of(self, group: int) -> GroupLoad:

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from paramserver.server.catalogue.state import Model
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.lag import STEPS_MS
 from paramserver.server.observe.load import Load
@@ -41,8 +42,8 @@ OUTCOMES = ("taken", "duplicate", "repeated")
 
 class Metrics:
     """`status`: what the node says of itself, in brief; `counters` and `gauges`: the rest of it. `shards`: the models'
-    parts that are hosted here. `leaderships`: how often this node became a group's leader. Raises `ImportError` without
-    the package prometheus_client."""
+    parts that are hosted here. `leaderships`: how often this node became a group's leader. `catalogue`: the models as
+    group 0's replica here has them. Raises `ImportError` without the package prometheus_client."""
 
     def __init__(
         self,
@@ -55,6 +56,7 @@ class Metrics:
         load: Load,
         steps: StepFigures,
         disk: DiskSpace,
+        catalogue: Callable[[], Iterable[Model]] = tuple,
     ) -> None:
         from prometheus_client import ProcessCollector, generate_latest
 
@@ -66,6 +68,7 @@ class Metrics:
         self._load = load
         self._steps = steps
         self._disk = disk
+        self._catalogue = catalogue
         self._process = ProcessCollector(registry=None)
         self._encode = generate_latest
 
@@ -83,6 +86,7 @@ class Metrics:
         yield from _counts(self._counters())
         yield from _groups(status.groups, self._leaderships)
         yield from self._models()
+        yield from _rounds(self._catalogue())
         yield from self._disk_space(status)
         yield _histogram(
             "commit_duration_seconds",
@@ -94,6 +98,7 @@ class Metrics:
     def _models(self) -> Iterator[Metric]:
         """By name: that is what people know, and one name has one model at a time."""
         names: dict[int, str] = {}
+        streams: dict[tuple[str, str], int] = {}
         steps: dict[str, int] = {}
         for shard in sorted(self._shards(), key=lambda shard: shard.info.create.model, reverse=True):
             create = shard.info.create
@@ -103,7 +108,11 @@ class Metrics:
             if create.model in names or len(names) < MODELS_MAX:
                 names[create.model] = name
                 steps[name] = min(steps.get(name, done), done)
+                if (count := self._load.push_streams[create.model]) > 0:
+                    streams[name, create.spec.mode.name.lower()] = count
         yield _counter("model_steps", "Steps that all blocks of the model here have made.", ["model"], steps)
+        text = "Streams on which workers push to the model. In mode `rounds` they may be silent for hours."
+        yield _gauge("model_push_streams", text, streams, ["model", "mode"])
         sizes: Counter[tuple[str, str]] = Counter()
         late: Counter[tuple[str, str]] = Counter()
         last: Counter[tuple[str, str]] = Counter()
@@ -173,6 +182,18 @@ def _counts(counters: Mapping[str, int]) -> Iterator[Metric]:
     bounds.append(("+Inf", float(counters.get("loop_lag_samples", 0))))
     text = "How late the event loop was: it serves votes and heartbeats."
     yield _histogram("loop_lag_seconds", text, bounds, counters.get("loop_lag_total_ms", 0) / 1000)
+
+
+def _rounds(models: Iterable[Model]) -> Iterator[Metric]:
+    newest = sorted((model for model in models if model.rounds), key=lambda model: model.model)[-MODELS_MAX:]
+    latest = {model.spec.name: model.rounds[-1] for model in newest}
+    begun = {name: one.round + 1 for name, one in latest.items()}
+    yield _counter("model_rounds", "Rounds that have begun.", ["model"], begun)
+    members = {name: len(one.members) for name, one in latest.items()}
+    yield _gauge("round_members", "Members that take part in the latest round.", members, ["model"])
+    late = [(name, str(rank)) for name, one in latest.items() for rank in one.late][:RANK_SERIES_MAX]
+    text = "1: the latest round began without this member, which was not ready."
+    yield _gauge("round_late", text, dict.fromkeys(late, 1), ["model", "rank"])
 
 
 def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int]) -> Iterator[Metric]:

@@ -8,9 +8,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import field
 from itertools import accumulate
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Committed, Outcome
 from paramserver.server.shard.spectator import Spectator
 

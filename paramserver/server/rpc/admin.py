@@ -7,12 +7,12 @@ never delay votes and heartbeats. Must not know: how any of it is decided.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 import grpc
 
 from paramserver.consensus.core.configuration import encode_configuration, next_replica_of
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Status
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.protos import from_lease, from_shard

@@ -1,24 +1,29 @@
 """`Backup` and `Restore` of the `Admin` service, at group 0's leader: what clients neither read nor write.
 
-That is access tokens with their digests, and what a restored model was before. Everything else a backup reads and
-writes as clients do. Invariants: no secret is in it, since servers have none; tokens are restored only where there are
-no others, and never without one that can make and revoke them. Must not know: who may ask for it.
+That is access tokens with their digests, what there is at one moment, and what a restored model was before. Everything
+else a backup reads and writes as clients do. Invariants: no secret is in it, since servers have none; tokens are
+restored only where there are no others, and never without one that can make and revoke them. Must not know: who may ask
+for it.
 """
 
 from __future__ import annotations
+
+import hashlib
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.commands import history_of
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import AccessToken, Role
-from paramserver.server.known_answers import RESTORED
+from paramserver.server.known_answers import CUT, RESTORED
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.tokens import without_certificates
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.listing import listed
+from paramserver.wire.spec import Mode
 
 NUMBER_MAX = 2**62
 """Of views and epochs, which go on from there."""
@@ -34,7 +39,31 @@ class BackupService:
 
     async def backup(self, request: pb.BackupRequest, context: Context = None) -> pb.BackupResponse:
         await self._leader.confirmed()
+        if request.session:
+            return await self._cut(request)
         return pb.BackupResponse(tokens=map(protos.from_token, self._machine.placement.tokens.values()))
+
+    async def _cut(self, request: pb.BackupRequest) -> pb.BackupResponse:
+        self._check_known(CUT)
+        cut = await self._leader.cut(Caller(request.session, 0, hashlib.sha256(request.secret).digest()))
+        response = pb.BackupResponse(tokens=map(protos.from_token, cut.tokens), lease_ms=self._leader.lease_ms)
+        for number, model in cut.models.items():
+            if model.loading or (model.spec.mode is Mode.PUBLISHED and not model.published):
+                continue
+            one = response.models.add(model=protos.from_model(model))
+            one.model.ClearField("spec")  # it never changes, and those of all models may be too much for one answer
+            if number in cut.pinned and model.pin is not None:
+                one.pin, one.step = model.pin.number, model.pin.step
+        return response
+
+    def _check_known(self, what: str) -> None:
+        if nodes := self._leader.lacking(what):
+            lacking = listed((f"node {node}" for node in nodes), ", ")
+            raise Refusal(
+                Reason.CONFLICT,
+                f"an older version runs on {lacking}, or none since this server started",
+                hint=f"start {lacking} with the version of this server",
+            )
 
     async def restore(self, request: pb.RestoreRequest, context: Context = None) -> pb.RestoreResponse:
         """May be asked again: what is there already stays."""
@@ -44,13 +73,7 @@ class BackupService:
         return pb.RestoreResponse(behind=await self._restore_tokens(request))
 
     async def _restore_history(self, message: pb.RestoreHistory) -> None:
-        if nodes := self._leader.lacking(RESTORED):
-            lacking = listed((f"node {node}" for node in nodes), ", ")
-            raise Refusal(
-                Reason.CONFLICT,
-                f"an older version runs on {lacking}, or none since this server started",
-                hint=f"start {lacking} with the version of this server",
-            )
+        self._check_known(RESTORED)
         history = history_of(message)
         if any(not 0 < number < NUMBER_MAX for number in (*(one.view for one in history.rounds), *history.epochs)):
             raise invalid("history", f"views and epochs from 1 to {NUMBER_MAX - 1}", "others")

@@ -20,7 +20,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.admission import Admission
+from paramserver.server.rpc.admission import Admission, BeyondShare
 from paramserver.server.rpc.connections import connection_of, sever
 from paramserver.server.rpc.limits import Limits
 from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal, invalid
@@ -166,7 +166,8 @@ class Calls:
         await asyncio.sleep(GONE_MS / 1000)
 
     async def _refused(self, refusal: Refusal, context: Context) -> Any:
-        self._counters.add(f"refused_{refusal.reason.value.lower()}")
+        kind = "busy_identity" if isinstance(refusal, BeyondShare) else refusal.reason.value.lower()
+        self._counters.add(f"refused_{kind}")
         try:
             async with asyncio.timeout(self._part_s):
                 return await abort(context, refusal)

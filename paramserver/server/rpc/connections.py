@@ -45,13 +45,17 @@ def sever(wanted: Collection[Connection]) -> int:
     return found
 
 
+def descriptors() -> list[int]:
+    """What this process has open; nothing if it cannot be told."""
+    try:
+        return [int(number) for number in RESERVE.briefly(lambda: os.listdir(DESCRIPTORS))]
+    except OSError:
+        return []
+
+
 def _sockets() -> Iterator[tuple[Connection, int, socket.socket]]:
     """The other end, the port here, and a copy that lives until the next is asked for."""
-    try:
-        numbers = RESERVE.briefly(lambda: os.listdir(DESCRIPTORS))
-    except OSError:
-        return
-    for number in map(int, numbers):
+    for number in descriptors():
         try:
             if not stat.S_ISSOCK(os.fstat(number).st_mode):
                 continue

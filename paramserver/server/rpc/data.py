@@ -13,7 +13,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TypeAlias
 
 import grpc
@@ -22,21 +24,23 @@ import grpc.aio
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.runtime.mailbox import Mailbox, PostLetter
 from paramserver.server.observe.load import Load, StreamLoad
-from paramserver.server.rpc.admission import Busy
+from paramserver.server.rpc.admission import Busy, Places
 from paramserver.server.rpc.calls import Calls, Context
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.lanes import LaneListener, PushLane
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import Outbox
 from paramserver.server.rpc.pull import Puller, Wanted, checked
+from paramserver.server.rpc.pull_lanes import PullLanes, Replies
 from paramserver.server.rpc.read_budget import Held, NoRoom, WritingRoom
+from paramserver.server.rpc.turns import Turns
 from paramserver.server.security.tokens import check_model
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.streams import Stream
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import Reason, Refusal, invalid
-from paramserver.wire.frames import Hello, decode_push, encode_block
+from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, decode_push, encode_block
 from paramserver.wire.lanes import VERSION as LANE_VERSION
 from paramserver.wire.lanes import Lane, decode_answer, encode_offer
 from paramserver.wire.protos import enum_value
@@ -49,6 +53,8 @@ HELLO_TIMEOUT_MS = 10_000
 PULL_REQUEST_BYTES = 1024
 PULL_BLOCK_BYTES = 6
 """A pull request has at most PULL_REQUEST_BYTES, and this many more for each block that it may name."""
+
+WAIT = BlockFrame(block=0, step=0, version=0, status=BlockStatus.WAIT)
 
 Open: TypeAlias = Callable[[ShardLeader, Hello, Outbox], Stream]
 
@@ -81,13 +87,16 @@ class DataService:
             timeout_ms=self._limits.reader_timeout_ms,
             patience_ms=self._limits.reader_patience_ms,
         )
+        self._turns = Turns()
         self._load = load or Load()
         self._lanes = lanes
         self._post = post or Mailbox(lambda read: read()).post
-        self.streams = 0
-        """Push streams open now."""
-        self.initial_streams = 0
-        """Streams of initial values open now."""
+        self._pull_lanes = PullLanes(lanes, self._post) if lanes is not None else None
+        limits = self._limits
+        self.streams = Places(limits.streams_max, "push streams are open at this node", limits, self._busy)
+        self.initial_streams = Places(
+            limits.initial_streams_max, "models are given values at this node", limits, self._busy
+        )
         self.bare_replies = 0
         """Replies sent without their weights, because too much was waiting."""
 
@@ -102,7 +111,7 @@ class DataService:
     def gauges(self) -> dict[str, float]:
         """What is held for readers now, and the most that ever was."""
         return {
-            "push_streams": self.streams,
+            "push_streams": self.streams.taken,
             "pulls": self._puller.pulls,
             "replies_bytes": self._held.bytes,
             "replies_bytes_most": self._held.bytes_most,
@@ -116,23 +125,18 @@ class DataService:
     async def _push_pull(self, context: Context) -> None:
         # Read first: a client that is still writing may miss why it was refused.
         hello = await self._hello(context)
-        if self.streams >= self._limits.streams_max:
-            raise self._busy.refusal(f"{self.streams} push streams are open at this node, its bound")
-        self.streams += 1
-        try:
-            await self._stream(context, hello, lambda leader, hello, outbox: leader.open_stream(hello, outbox))
-        finally:
-            self.streams -= 1
+        with self.streams.one():
+            self._load.push_streams[hello.model] += 1
+            try:
+                await self._stream(context, hello, lambda leader, hello, outbox: leader.open_stream(hello, outbox))
+            finally:
+                self._load.push_streams[hello.model] -= 1
+                self._load.push_streams += Counter()  # forgets models without any
 
     async def _initialize(self, context: Context) -> None:
         hello = await self._hello(context)
-        if self.initial_streams >= self._limits.initial_streams_max:
-            raise self._busy.refusal(f"{self.initial_streams} models are given values at this node, its bound")
-        self.initial_streams += 1
-        try:
+        with self.initial_streams.one():
             await self._stream(context, hello, lambda leader, hello, outbox: leader.open_initialization(hello, outbox))
-        finally:
-            self.initial_streams -= 1
 
     async def _stream(self, context: Context, hello: Hello, opened: Open) -> None:
         outbox = Outbox(self._held, self._limits)
@@ -310,15 +314,34 @@ class DataService:
                 part=request.part,
             )
         )
-        async with contextlib.aclosing(self._puller.frames(wanted, context.time_remaining())) as frames:
+        place = self._turns.join() if request.patient else None
+        async with (
+            contextlib.aclosing(self._puller.frames(wanted, context.time_remaining())) as frames,
+            Replies(request, context, self._pull_lanes) as replies,
+        ):
             async for frame in frames:
-                # Only groups hosted here get this far, so the number of counters is bounded. Count before the write:
-                # a client that has everything may cancel in the middle of the last one.
-                self._load.stream(wanted.group, wanted.model).pulled(len(frame.payload))
-                try:
-                    async with self._writing.room(len(frame.payload)), self._writing.write():
-                        await context.write(encode_block(frame))
-                except TimeoutError:
-                    raise self._busy.not_reading(self._limits.reader_patience_ms) from None
-                except NoRoom:
-                    raise self._busy.refusal("as many blocks wait to be written to pulls as may") from None
+                await replies.begin()
+                if place is None:
+                    await self._write_pulled(wanted, frame, replies)
+                    continue
+                async with self._turns.turn(place, partial(self._write_wait, replies)):
+                    await self._write_pulled(wanted, frame, replies)
+
+    async def _write_wait(self, replies: Replies) -> None:
+        try:
+            async with self._writing.write():
+                await replies.write(WAIT)
+        except TimeoutError:
+            raise self._busy.not_reading(self._limits.reader_patience_ms) from None
+
+    async def _write_pulled(self, wanted: Wanted, frame: BlockFrame, replies: Replies) -> None:
+        # Only groups hosted here get this far, so the number of counters is bounded. Count before the write: a client
+        # that has everything may cancel in the middle of the last one.
+        self._load.stream(wanted.group, wanted.model).pulled(len(frame.payload))
+        try:
+            async with self._writing.room(len(frame.payload)), self._writing.write():
+                await replies.write(frame)
+        except TimeoutError:
+            raise self._busy.not_reading(self._limits.reader_patience_ms) from None
+        except NoRoom:
+            raise self._busy.refusal("as many blocks wait to be written to pulls as may") from None

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
 from paramserver.consensus.runtime.interface import Refused
 from paramserver.server.rpc.futures import result_of

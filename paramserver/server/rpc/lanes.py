@@ -2,9 +2,9 @@
 
 Owns the listening socket, the keys that were offered and not yet used, and two threads for each lane: one receives
 frames, one writes replies. Invariants: a connection becomes a lane only with a key that an authenticated call was
-given, once and in time; any other connection is closed and counted, and delays nobody; the event loop handles
-references to frames and never copies their bytes; at most AHEAD frames of a lane are received and not admitted, and
-`Outbox` bounds its replies.
+given, once and in time; any other connection is closed and counted, and delays nobody; a host that opens many loses its
+own first; the event loop handles references to frames and never copies their bytes; at most AHEAD frames of a lane are
+received and not admitted, and `Outbox` bounds its replies.
 Must not know: sums, versions, gRPC.
 """
 
@@ -16,9 +16,12 @@ import logging
 import secrets
 import socket
 import threading
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from typing import TypeVar
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
@@ -30,15 +33,33 @@ from paramserver.wire.frames import PushFrame, block_header, join_push
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 KEY_LIFE_S = 5.0
 """How long an offered key is valid."""
 UNKNOWN_MAX = 32
-"""Connections that have not sent a key yet. One more closes the oldest."""
+"""Connections that have not sent a key yet. One more closes the oldest of the host that has the most."""
 BACKLOG = 128
 AHEAD = 2
 """Frames of a lane that were received and not admitted: while one waits, the next is received."""
 ACCEPT_PAUSE_S = 1.0
 """After a failed accept (no descriptor left)."""
+
+
+@dataclass(slots=True)
+class Unknown:
+    """A connection that has not sent a key yet."""
+
+    host: str
+    end: asyncio.TimerHandle
+    begun: bytes = b""
+    """What has come of its hello."""
+
+
+def first_of_most(hosts: Mapping[T, str]) -> T:
+    """The oldest of the host that has the most."""
+    most = Counter(hosts.values()).most_common(1)[0][0]
+    return next(one for one, host in hosts.items() if host == most)
 
 
 class LaneListener:
@@ -54,16 +75,15 @@ class LaneListener:
     ) -> None:
         """`secure`: returns the connection to use in place of one that came, or raises `OSError`; None: plain text."""
         self._secure = secure
-        self._securing: dict[asyncio.Task[None], None] = {}
-        self._begun: dict[socket.socket, bytes] = {}
-        """What has come of a hello."""
-        self._lanes_max = lanes_max
+        self._securing: dict[asyncio.Task[None], str] = {}
+        """By host."""
+        self.lanes_max = lanes_max
         self._stall_ms = stall_ms
         self._counters = counters
         self._socket: socket.socket | None = None
-        self._port = 0
+        self.port = 0
         self._offered: dict[bytes, asyncio.Future[lanes.Lane]] = {}
-        self._unknown: dict[socket.socket, asyncio.TimerHandle] = {}
+        self._unknown: dict[socket.socket, Unknown] = {}
         self._pause: asyncio.TimerHandle | None = None
         self.open = 0
         """Lanes that are in use."""
@@ -78,7 +98,7 @@ class LaneListener:
         both = family == socket.AF_INET6 and host in ("", "::") and socket.has_dualstack_ipv6()
         self._socket = socket.create_server(where, family=family, backlog=BACKLOG, dualstack_ipv6=both)
         self._socket.setblocking(False)
-        self._port = self._socket.getsockname()[1]
+        self.port = self._socket.getsockname()[1]
         self._accept_again()
 
     def close(self) -> None:
@@ -99,9 +119,9 @@ class LaneListener:
 
     def offer(self) -> lanes.Offer | None:
         """Offer a lane to the client that sends this key. None at the bound."""
-        if self._socket is None or self.open + len(self._offered) >= self._lanes_max:
+        if self._socket is None or self.open + len(self._offered) >= self.lanes_max:
             return None
-        offer = lanes.Offer(self._port, secrets.token_bytes(lanes.KEY_BYTES))
+        offer = lanes.Offer(self.port, secrets.token_bytes(lanes.KEY_BYTES))
         self._offered[offer.key] = asyncio.get_running_loop().create_future()
         return offer
 
@@ -133,7 +153,7 @@ class LaneListener:
         assert self._socket is not None
         loop = asyncio.get_running_loop()
         try:
-            connection, _ = self._socket.accept()
+            connection, (host, *_) = self._socket.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
         except OSError as error:
@@ -144,44 +164,44 @@ class LaneListener:
             return
         connection.setblocking(False)
         if self._secure is None:
-            self._await_hello(connection)
+            self._await_hello(connection, host)
             return
         if len(self._securing) >= UNKNOWN_MAX:
-            next(iter(self._securing)).cancel()
-        task = asyncio.create_task(self._await_trust(self._secure(connection)), name="securing a lane")
-        self._securing[task] = None
+            first_of_most(self._securing).cancel()
+        task = asyncio.create_task(self._await_trust(self._secure(connection), host), name="securing a lane")
+        self._securing[task] = host
         task.add_done_callback(lambda done: self._securing.pop(done, None))
 
-    async def _await_trust(self, securing: Awaitable[socket.socket]) -> None:
+    async def _await_trust(self, securing: Awaitable[socket.socket], host: str) -> None:
         try:
             async with asyncio.timeout(KEY_LIFE_S):
                 connection = await securing
         except OSError:  # a time-out, too
             self._counters.add("lanes_refused")
             return
-        self._await_hello(connection)
+        self._await_hello(connection, host)
 
-    def _await_hello(self, connection: socket.socket) -> None:
+    def _await_hello(self, connection: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()
         if len(self._unknown) >= UNKNOWN_MAX:
-            self._refuse(next(iter(self._unknown)))
-        self._unknown[connection] = loop.call_later(KEY_LIFE_S, self._refuse, connection)
+            self._refuse(first_of_most({one: unknown.host for one, unknown in self._unknown.items()}))
+        self._unknown[connection] = Unknown(host, loop.call_later(KEY_LIFE_S, self._refuse, connection))
         loop.add_reader(connection.fileno(), self._hello, connection)
         if getattr(connection, "pending", lambda: 0)():  # it came with the end of the handshake
             self._hello(connection)
 
     def _hello(self, connection: socket.socket) -> None:
         """Read the key, which our clients send in one piece."""
-        begun = self._begun.get(connection, b"")
+        unknown = self._unknown[connection]
         try:
-            more = connection.recv(lanes.HELLO_BYTES - len(begun))
+            more = connection.recv(lanes.HELLO_BYTES - len(unknown.begun))
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
             more = b""
-        hello = begun + more
+        hello = unknown.begun + more
         if more and len(hello) < lanes.HELLO_BYTES and lanes.may_begin(hello):
-            self._begun[connection] = hello
+            unknown.begun = hello
             return
         waiting = self._offered.get(lanes.key_in(hello)) if len(hello) == lanes.HELLO_BYTES else None
         if waiting is None or waiting.done():
@@ -203,8 +223,7 @@ class LaneListener:
 
     def _forget(self, connection: socket.socket) -> None:
         asyncio.get_running_loop().remove_reader(connection.fileno())
-        self._unknown.pop(connection).cancel()
-        self._begun.pop(connection, None)
+        self._unknown.pop(connection).end.cancel()
 
 
 class PushLane:

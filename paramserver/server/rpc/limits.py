@@ -5,27 +5,34 @@ Every bound has a behaviour at the bound, named with it. Refusals are BUSY (RESO
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import fields
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.wire.errors import Problem
 
 MIB = 1 << 20
+SHARE_MIN = 64
+"""So many places of each kind an identity may take in any case: a node with few is one job's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Of one node. Connections between nodes, and questions for its status, count nowhere here."""
 
-    connections_max: int = 1024
+    connections_max: int = 1536
     """Connections of clients on which a call is served; a call on one more is refused."""
-    calls_max: int = 4096
+    calls_max: int = 6144
     """Calls and streams of clients at a time; one more is refused."""
-    streams_max: int = 256
+    streams_max: int = 384
     """Push streams at a time; one more is refused."""
-    initial_streams_max: int = 64
+    initial_streams_max: int = 96
     """Streams of initial values at a time; one more is refused."""
-    pulls_max: int = 1024
+    pulls_max: int = 1536
     """Pulls at a time, those that wait for a version too; one more is refused."""
+    watchers_max: int = 1536
+    """Streams of announcements at a time; one more is refused."""
+    identity_percent: int = 67
+    """Of each of the bounds above, for one identity; what it wants beyond that is refused, so that others find room."""
     pull_blocks_max: int = 16_384
     """Blocks named in one pull; more are a mistake (INVALID_ARGUMENT): without any, all of the group are meant."""
     pulls_bytes_max: int = 256 * MIB
@@ -45,6 +52,10 @@ class Limits:
     """What a refusal suggests: from the first to the second, the longer the more are refused."""
     refusals_per_s: int = 100
     """So many the suggested time aims at: refusing costs time, too."""
+
+    def share(self, places: int) -> int:
+        """How many of them one identity may take."""
+        return min(places, max(SHARE_MIN, places * self.identity_percent // 100))
 
     def validate(self) -> list[Problem]:
         return [

@@ -15,7 +15,7 @@ from paramserver.consensus.core.interface import Configuration, GroupId, Home, N
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement import Placement
-from paramserver.server.catalogue.state import Node, NodeState
+from paramserver.server.catalogue.state import ModelId, Node, NodeState
 from paramserver.server.rpc.execute import SERVICE
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
@@ -162,6 +162,15 @@ class GrpcNodeClient:
         response = await self._order(self._home(observed.leader_node), pb.OrderRequest(transfer=transfer))
         if response.leader_node:
             self._groups.announced(observed.group, response.term, response.leader_node)
+
+    async def pause(self, observed: ObservedGroup, cut: int) -> dict[ModelId, int]:
+        pause = pb.PauseSteps(group=observed.group, cut=cut)
+        response = await self._order(self._home(observed.leader_node), pb.OrderRequest(pause=pause))
+        return {one.model: one.version for one in response.versions}
+
+    async def resume(self, observed: ObservedGroup, cut: int) -> None:
+        resume = pb.ResumeSteps(group=observed.group, cut=cut)
+        await self._order(self._home(observed.leader_node), pb.OrderRequest(resume=resume))
 
     def _home(self, number: NodeId) -> Home:
         node = self._nodes().get(number)

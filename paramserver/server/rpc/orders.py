@@ -9,16 +9,19 @@ is ordered.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from paramserver.consensus.core.configuration import decode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, MembershipChange, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused, Transferred
 from paramserver.server.catalogue import protos
+from paramserver.server.catalogue.state import ModelId
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
-from paramserver.server.rpc.groups import Groups, Hosted
+from paramserver.server.rpc.groups import Groups, Hosted, propose
+from paramserver.server.shard import commands
+from paramserver.server.shard.leader import ShardLeader
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal, invalid
 
@@ -32,19 +35,30 @@ CHANGE_TIMEOUT_MS = 5_000
 REPLICA_TIMEOUT_MS = 10_000
 """For a replica to be created or deleted durably."""
 TRANSFER_TIMEOUT_MS = 2_000
+DRAINED_CHECK_S = 0.001
+NOTHING = commands.HoldShard(model=0, generation=0, number=0, step=0, check_only=True)
+"""A question about a model that there never is: it changes nothing."""
 
 
 class Orders:
     """`node_uuid`: of this node's folder. `term`: the highest that this node's own replica of group 0 knows."""
 
     def __init__(
-        self, hosting: Hosting, groups: Groups, *, cluster: bytes, node_uuid: bytes, term: Callable[[], int]
+        self,
+        hosting: Hosting,
+        groups: Groups,
+        *,
+        cluster: bytes,
+        node_uuid: bytes,
+        term: Callable[[], int],
+        leaders: Mapping[GroupId, ShardLeader],
     ) -> None:
         self._hosting = hosting
         self._groups = groups
         self._cluster = cluster
         self._node_uuid = node_uuid
         self._term = term
+        self._leaders = leaders
         self._seen = 0
 
     async def order(self, request: pb.OrderRequest, context: Context = None) -> pb.OrderResponse:
@@ -63,6 +77,11 @@ class Orders:
             case "transfer":
                 node, term = await self._transfer(request.transfer)
                 return pb.OrderResponse(leader_node=node, term=term)
+            case "pause":
+                versions = await self._pause(request.pause)
+                return pb.OrderResponse(versions=[pb.ModelVersion(model=at, version=one) for at, one in versions])
+            case "resume":
+                await self._resume(request.resume)
             case _:
                 raise invalid("kind", "an order that this build knows", "another one")
         return pb.OrderResponse()
@@ -95,7 +114,7 @@ class Orders:
             tokens = tuple(protos.to_token(token) for token in directory.tokens)
         except ValueError as error:
             raise invalid("directory", "nodes and members of this format", error) from None
-        await self._hosting.directory(directory.version, nodes, members, tokens)
+        await self._hosting.directory(directory.version, nodes, members, tokens, repeats=directory.repeats)
 
     def _group(self, group: GroupId) -> None:
         if group not in self._groups.layout:
@@ -150,6 +169,27 @@ class Orders:
                     f"leadership of group {transfer.group} was not handed over: {reason or 'somebody else leads'}",
                     group=transfer.group,
                 )
+
+    async def _pause(self, pause: pb.PauseSteps) -> list[tuple[ModelId, int]]:
+        """The highest version of each model in the group, once no update is on its way."""
+        hosted, leader = self._led(pause.group), self._leaders[pause.group]
+        leader.pause(pause.cut)
+        while not leader.drained():  # noqa: ASYNC110 (seldom, and as short as a sum)
+            await asyncio.sleep(DRAINED_CHECK_S)
+        # All that was proposed before stands before it in the log, and is applied when this is.
+        outcome = await propose(hosted.handle, bytes(commands.encode(NOTHING)))
+        if not isinstance(outcome, Committed):
+            raise Refusal(Reason.NOT_READY, f"group {pause.group} takes no commands now", group=pause.group)
+        return [(model, shard.highest_version) for model, shard in hosted.machine.shards.items()]
+
+    async def _resume(self, resume: pb.ResumeSteps) -> None:
+        leader = self._leaders.get(resume.group)
+        # A leader that was replaced and has not heard of it stood still, but its group did not.
+        confirmed = leader is not None and await result_of(leader.confirm)
+        if leader is None or not leader.resume(resume.cut) or not confirmed:
+            raise Refusal(
+                Reason.CONFLICT, f"group {resume.group} had another leader, or went on by itself", group=resume.group
+            )
 
 
 async def _outcome(ask: Callable[[Callable[[Any], None]], object], timeout_ms: int) -> Any:

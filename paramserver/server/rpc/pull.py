@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Mapping
-from dataclasses import dataclass
 from functools import partial
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
-from paramserver.server.rpc.admission import Busy
+from paramserver.server.rpc.admission import Busy, Places
 from paramserver.server.rpc.calls import SERVER_DEADLINE_MS
 from paramserver.server.rpc.freshness import Confirmation, Freshness
 from paramserver.server.rpc.futures import result_of
@@ -79,23 +79,24 @@ class Puller:
         limits: Limits | None = None,
         busy: Busy | None = None,
     ) -> None:
-        self._limits = limits or Limits()
-        self._busy = busy or Busy(self._limits)
+        limits = limits or Limits()
+        self._places = Places(limits.pulls_max, "pulls are served by this node", limits, busy or Busy(limits))
         self._groups = groups
         self._leaders = leaders
         self._freshness = freshness
-        self.pulls = 0
+
+    @property
+    def pulls(self) -> int:
+        """Served now."""
+        return self._places.taken
 
     async def frames(self, wanted: Wanted, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
         """The blocks in order, each as soon as it is there. Raises `Refusal`."""
-        if self.pulls >= self._limits.pulls_max:
-            raise self._busy.refusal(f"{self.pulls} pulls are served by this node, its bound")
         cap_s = SERVER_DEADLINE_MS / 1000
         deadline = _now_s() + (cap_s if time_left_s is None else min(time_left_s, cap_s))
-        replica = self._replica(wanted.group)
-        self.pulls += 1
-        confirmed: Confirmation | None = None
-        try:
+        with self._places.one():
+            replica = self._replica(wanted.group)
+            confirmed: Confirmation | None = None
             if wanted.linearizable:
                 confirmed = await self._confirmed(wanted, None, deadline)
             blocks = wanted.blocks or await self._all_blocks(replica, wanted, deadline)
@@ -115,8 +116,6 @@ class Puller:
                     scalars=value.scalars,
                     payload=b"" if encoded is None else encoded.payload,
                 )
-        finally:
-            self.pulls -= 1
 
     def _replica(self, group: GroupId) -> ShardLeader:
         replica = self._leaders.get(group)

@@ -10,19 +10,18 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import grpc
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, GroupListener
+from paramserver.server.rpc.admission import Places
 from paramserver.server.rpc.calls import Calls, Context
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal
 
 SERVICE = "paramserver.v1.Watch"
-SUBSCRIBERS_MAX = 1024
-"""Streams of announcements at a time; further ones are refused as busy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,8 +77,6 @@ class Board:
                 subscriber.put_directory(version)
 
     def subscribe(self) -> Subscriber:
-        if len(self._subscribers) >= SUBSCRIBERS_MAX:
-            raise Refusal(Reason.BUSY, f"{SUBSCRIBERS_MAX} clients watch this node, its bound", retry_after_ms=1000)
         subscriber = Subscriber()
         for leads in self._leads.values():
             subscriber.put(leads)
@@ -134,8 +131,13 @@ class Announced:
 
 
 class WatchService:
-    def __init__(self, board: Board, *, node: int, address: str, cluster: bytes, zone: str = "") -> None:
+    """`places`: for streams of announcements."""
+
+    def __init__(
+        self, board: Board, places: Places, *, node: int, address: str, cluster: bytes, zone: str = ""
+    ) -> None:
         self._board = board
+        self._places = places
         self._node = node
         self._address = address
         self._cluster = cluster
@@ -148,6 +150,10 @@ class WatchService:
     async def _announcements(self, request: pb.AnnouncementsRequest, context: Context) -> None:
         if request.cluster and request.cluster != self._cluster:
             raise Refusal(Reason.WRONG_CLUSTER, "the request is for another cluster", field="cluster")
+        with self._places.one():
+            await self._announce(context)
+
+    async def _announce(self, context: Context) -> None:
         subscriber = self._board.subscribe()
         try:
             # The headers tell the client that the stream is open, even if this node leads nothing.

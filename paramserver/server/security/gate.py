@@ -108,7 +108,11 @@ class Gate(grpc.aio.ServerInterceptor):
             except TimeoutError:
                 if not until.expired():
                     raise
-            ended = Refusal(Reason.UNTRUSTED, f"{caller.name} has ended or was revoked")
+            try:
+                self._tokens.check_word()
+                ended = Refusal(Reason.UNTRUSTED, f"{caller.name} has ended or was revoked")
+            except Refusal as unsure:
+                ended = unsure
             return await self._refuse(method, context, ended)
 
         return MAKERS[handler.request_streaming, handler.response_streaming](call)

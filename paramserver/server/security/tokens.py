@@ -15,11 +15,12 @@ from asyncio import Timeout, get_running_loop
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.state import AccessToken, Role
 from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.spec import composed
 
 NOBODY = AccessToken("", bytes(32), Role.READER)
 """Compared with where there is no token of that id, which then takes as long."""
@@ -57,8 +58,10 @@ def check_model(name: str | None) -> None:
     if caller is None or not caller.models:
         return
     # The weights of a published version are a model called NAME@VERSION.
-    if name is not None and any(fnmatchcase(one, caller.models) for one in (name, name.rpartition("@")[0])):
-        return
+    if name is not None:
+        wanted, pattern = composed(name), composed(caller.models)
+        if any(fnmatchcase(one, pattern) for one in (wanted, wanted.rpartition("@")[0])):
+            return
     if name is None:
         raise Refusal(Reason.NOT_READY, "this server does not know the model yet", retry_after_ms=50)
     raise Refusal(Reason.FORBIDDEN, f"{caller.name} is for models called {caller.models}, and not for {name!r}")
@@ -92,18 +95,47 @@ class Guesses:
 
 
 class Tokens:
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    """`trust_s`: how long tokens hold without word from group 0's leader, which may have revoked them; 0: for ever."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic, trust_s: float = 0.0) -> None:
+        self._clock = clock
+        self._trust_s = trust_s
+        self._heard_s = clock()
+        self._repeats = False
         self._known: Mapping[str, AccessToken] = {}
         self._guesses = Guesses(clock)
-        self._running: defaultdict[str, set[Timeout]] = defaultdict(set)
-        """By token: what ends the calls that run under it."""
+        self._running: defaultdict[str, dict[Timeout, float | None]] = defaultdict(dict)
+        """By token: what ends the calls that run under it, and when on the loop's clock the token does."""
 
-    def told(self, tokens: Iterable[AccessToken]) -> None:
-        """All there are. Calls under others end."""
+    def told(self, tokens: Iterable[AccessToken], repeats: bool = True) -> None:
+        """All there are. Calls under others end. `repeats`: this is told again every few seconds, unlike by servers of
+        before, whose silence means nothing."""
+        self._repeats = repeats
         self._known = {one.token: one for one in tokens}
-        for token in [token for token in self._running if not self._stands(token)]:
-            for call in self._running[token]:
-                call.reschedule(get_running_loop().time())
+        self._heard_s = self._clock()
+        for token, calls in self._running.items():
+            stands = self._stands(token)
+            for call, end_s in calls.items():
+                if not call.expired():  # otherwise it is ending already
+                    call.reschedule(self._until(token, end_s) if stands else get_running_loop().time())
+
+    def _until(self, token: str, end_s: float | None) -> float | None:
+        """When a call under that token ends unless there is word again. None: never."""
+        if not (token and self._trust_s and self._repeats):
+            return end_s
+        trusted_s = get_running_loop().time() + max(0.0, self._heard_s + self._trust_s - self._clock())
+        return trusted_s if end_s is None else min(trusted_s, end_s)
+
+    def check_word(self) -> None:
+        """Raises `Refusal` if nobody has said for too long which tokens hold. Other nodes may know."""
+        silent_s = self._clock() - self._heard_s
+        if self._trust_s and self._repeats and silent_s >= self._trust_s:
+            raise Refusal(
+                Reason.NOT_READY,
+                f"this server has not heard from group 0 for {silent_s:.0f} s, and cannot tell whether the token holds",
+                hint="other servers may know; paramserver status says who reaches whom",
+                retry_after_ms=1000,
+            )
 
     @property
     def needed(self) -> bool:
@@ -130,18 +162,21 @@ class Tokens:
         left_s = found.ends_s - time.time() if found.ends_s else None
         if left_s is not None and left_s <= 0:
             raise Refusal(Reason.UNTRUSTED, f"token {token} has ended", hint=_CREATE)
+        self.check_word()
         name = f"token {token} ({found.role.name.lower()})"
         return Caller(name, found.role, token, found.models, left_s)
 
     @contextlib.contextmanager
     def running(self, caller: Caller, call: Timeout) -> Iterator[None]:
-        """`call` ends when the caller's token does."""
-        self._running[caller.token].add(call)
+        """`call` ends when the caller's token does, or is trusted no more."""
+        end_s = call.when()
+        self._running[caller.token][call] = end_s
+        call.reschedule(self._until(caller.token, end_s))
         try:
             yield
         finally:
             calls = self._running[caller.token]
-            calls.discard(call)
+            del calls[call]
             if not calls:
                 del self._running[caller.token]
 

@@ -12,9 +12,10 @@ and apply decides which counts. Must not know: leadership (`leader.py` drops and
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import TYPE_CHECKING
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.server.shard.encodings import EncodedBlock, Encodings
 from paramserver.server.shard.open_sum import Complete, OpenSum, SumFailure
@@ -411,6 +412,8 @@ class GradientAggregator:
     def steps_changed(self) -> None:
         """A hold began or ended: propose again what was refused because of it, and look at the held frames again."""
         self.info = replace(self.info, steps=self.shard.info.steps)
+        if not self._leader.takes:
+            return  # it is called again when contributions are taken
         held, self._held = self._held, []
         for round_ in held:
             if round_.alive and round_.complete is not None:

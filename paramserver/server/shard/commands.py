@@ -19,13 +19,13 @@ from __future__ import annotations
 
 import math
 import struct
-from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.messages import fill, read
 from paramserver.server.shard.errors import CommandError
 from paramserver.v1 import paramserver_pb2 as pb

@@ -8,7 +8,7 @@ listed one by one. So the record stays small however many models come and go. Mu
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from paramserver.consensus.core.dataclass import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,9 +18,9 @@ from __future__ import annotations
 import struct
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TypeAlias
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import ReplicaId
 from paramserver.consensus.core.quorum import majority
 from paramserver.server.shard.options import LeaderOptions

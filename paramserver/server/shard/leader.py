@@ -36,6 +36,8 @@ from paramserver.wire.frames import Hello
 T = TypeVar("T")
 ALARMS_KEPT = 64
 """Newest alarms for the status page."""
+PAUSE_TICKS = 6
+"""How many seconds at most a group stands still for a cut: who asked for it may be dead."""
 
 
 class ShardLeader:
@@ -76,6 +78,8 @@ class ShardLeader:
         self._on_leading = on_leading
         self._leading = False
         self._handing_over = False
+        self._pause = (0, 0)
+        """(cut, ticks left) while no contributions are taken for a cut of everything."""
         self._term = 0
         self._leader: ReplicaId = 0
         self._aggregators: dict[int, GradientAggregator] = {}
@@ -179,8 +183,8 @@ class ShardLeader:
 
     @property
     def takes(self) -> bool:
-        """New contributions are taken; not while leadership is being handed over."""
-        return not self._handing_over
+        """New contributions are taken; not while leadership is being handed over, or a cut of everything is taken."""
+        return not self._handing_over and not self._pause[0]
 
     def count(self, name: str) -> None:
         self.counters[name] += 1
@@ -246,7 +250,7 @@ class ShardLeader:
 
     def deposed(self, term: int) -> None:
         self._term = max(self._term, term)
-        self._leading = False
+        self._leading, self._pause = False, (0, 0)
         if self._leader == self._replica:
             self._leader = 0
         self._divergence.leads(self._leader)
@@ -256,6 +260,7 @@ class ShardLeader:
     def leader_changed(self, leader: ReplicaId, term: int) -> None:
         self._leader, self._term = leader, term
         if leader != self._replica:
+            self._pause = (0, 0)
             self._divergence.leads(leader)
             self._end_all(self.not_leader())
         self.effects.flush()
@@ -289,14 +294,34 @@ class ShardLeader:
         here, or end, and the workers go to the new leader."""
         self._handing_over = to != 0
         self.count("hand_overs" if to else "hand_overs_over")
-        if not to and self._leading:
-            # The transfer was given up: continue with what was held back, or refused as busy, meanwhile.
+        if not to:
+            self._go_on()
+        self.effects.flush()
+
+    def _go_on(self) -> None:
+        """Contributions are taken again: continue with what was held back, or refused as busy, meanwhile."""
+        if self._leading and self.takes:
             for aggregator in self._aggregators.values():
                 aggregator.propose_again()
-                aggregator.try_all_held()
+                aggregator.steps_changed()
             for initial in tuple(self._initial.values()):
                 initial.try_held()
-        self.effects.flush()
+
+    def pause(self, cut: int) -> None:
+        """Take no more contributions until `resume`, or for PAUSE_TICKS. Raises `Refusal`."""
+        if not self._leading or self._handing_over:
+            raise self.not_leader()
+        self._pause = (cut, PAUSE_TICKS)
+        self.count("pauses")
+
+    def resume(self, cut: int) -> bool:
+        """Go on. False if this leader has not stood still all the time since that pause."""
+        stood = self._pause[0] == cut
+        if stood:
+            self._pause = (0, 0)
+            self._go_on()
+            self.effects.flush()
+        return stood
 
     def drained(self) -> bool:
         return all(aggregator.drained() for aggregator in self._aggregators.values())
@@ -311,6 +336,11 @@ class ShardLeader:
     def tick(self, now_ms: int) -> None:
         """Called about once a second, so that states are compared even if nothing is written."""
         self._divergence.tick(now_ms)
+        cut, left = self._pause
+        if left > 1:
+            self._pause = (cut, left - 1)
+        elif cut:
+            self.resume(cut)
         self.effects.flush()
 
     # --- within ------------------------------------------------------------------------------------------------------

@@ -3,20 +3,20 @@
 Owns the tree sum, and builds the command from it. Only that thread uses it, except for `abandoned`, which the host sets
 once. Invariants: sums are fp32, whatever codec contributions arrive in. The last addition writes straight into the
 command's buffer, so no value is copied between the sum and the log; if the model's log has another codec, the sum is
-encoded into the buffer, once for all replicas. The command's CRC is computed once, here. Must not know:
-streams, windows, leadership.
+encoded into the buffer, once for all replicas. The command's CRC is made here, once. Must not know: streams, windows,
+leadership.
 """
 
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
 
 import numpy as np
 
-from paramserver.server.shard.commands import Buffer, UpdateBlock, encode_update, new_buffer
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server.shard.commands import HEADER_BYTES, Buffer, UpdateBlock, encode_update, new_buffer
 from paramserver.server.shard.state import ShardInfo
-from paramserver.wire.checksum import crc32c
+from paramserver.wire.checksum import crc32c, joined_crc32c
 from paramserver.wire.codecs import (
     LARGEST,
     Codec,
@@ -101,7 +101,9 @@ class OpenSum:
             return SumFailure(None, self._out_of_range(out))
         if self._codec is not Codec.FP32:
             encode(self._codec, out, place)
-        return self._command(PushKind.GRADIENT, buffer)
+        # The sum of one rank is what it sent, so its CRC is known.
+        same = self._ranks == 1 and frame.codec is self._codec is Codec.FP32 and self._info.weight_of(rank) == 1
+        return self._command(PushKind.GRADIENT, buffer, frame.crc if same else None)
 
     def _beyond(self, total: Flat) -> bool:
         """Whether the sum must be finite, and is not, or would not be in the log's codec."""
@@ -164,7 +166,7 @@ class OpenSum:
             rank=rank,
         )
 
-    def _command(self, kind: PushKind, buffer: Buffer | None = None) -> Complete:
+    def _command(self, kind: PushKind, buffer: Buffer | None = None, values_crc: int | None = None) -> Complete:
         info = self._info
         command = UpdateBlock(
             model=info.create.model,
@@ -180,7 +182,10 @@ class OpenSum:
         )
         self._tree = None
         payload = encode_update(command, buffer)
-        return Complete(payload, crc32c(payload))
+        if values_crc is None:
+            return Complete(payload, crc32c(payload))
+        values_bytes = len(payload) - HEADER_BYTES
+        return Complete(payload, joined_crc32c(crc32c(payload[:HEADER_BYTES]), values_crc, values_bytes))
 
 
 class _Scratch(threading.local):

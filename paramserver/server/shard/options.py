@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import fields
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.wire.errors import Problem
 
 

@@ -8,8 +8,8 @@ and the caller sets deadlines. Runs on the host's thread, and reads only publish
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.encodings import Encodings
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions

@@ -5,10 +5,11 @@ Invariant: equal logs give equal results on every replica. Must not know: who re
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import StrEnum
 from typing import TypeAlias
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.encodings import Encodings
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs

@@ -9,8 +9,8 @@ follows from a finding.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import APPLY_THREAD, WorkerThreads
 from paramserver.server.shard.digests import Key
 from paramserver.server.shard.machine import ShardMachine

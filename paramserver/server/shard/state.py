@@ -10,10 +10,11 @@ know: logs, streams.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
 import numpy as np
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.commands import CreateShard, Loaded, Target, UpdateBlock
 from paramserver.server.shard.copy_on_write import BorrowedBlock, CopyOnWriteCost
 from paramserver.server.shard.encodings import Encodings

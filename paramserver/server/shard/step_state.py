@@ -7,7 +7,9 @@ rate is kept as long as a future step may need it. Must not know: blocks, weight
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
+
+from paramserver.consensus.core.dataclass import dataclass
 
 RATE_CHANGES_MAX = 256
 """Changes of the learning rate that lie ahead of a shard. One more is refused when group 0 asks, before it decides."""

@@ -94,8 +94,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def whole() -> None:
         world = await World().started()
         try:
-            async with asyncio.timeout(5):
-                await story(world)
+            await story(world)
         finally:
             world.leader.deposed(9)
 

@@ -9,7 +9,15 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.catalogue import snapshots
-from paramserver.server.catalogue.commands import DeleteModel, Envelope, LoadModel, ShardDeleted, decode, encode
+from paramserver.server.catalogue.commands import (
+    CreateModel,
+    DeleteModel,
+    Envelope,
+    LoadModel,
+    ShardDeleted,
+    decode,
+    encode,
+)
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import Leaving, Model, RateStage
@@ -359,5 +367,32 @@ def test_what_a_deleted_model_took_is_counted_no_more() -> None:
         await world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False)
         assert set(world.machine._held.values()) == {0}
         assert world.machine._specs_bytes == 0
+
+    run(story)
+
+
+# --- names ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_stored_name_is_found_in_whichever_form_it_was_stored() -> None:
+    """Older servers stored names as they came: two that look the same may both be there."""
+    composed, decomposed = "caf\u00e9", "cafe\u0301"
+
+    async def story(world: World) -> None:
+        old = await stored(world, decomposed)
+        assert world.leader.describe(name=composed) == world.leader.describe(name=decomposed) == old
+        again = await world.leader.lifecycle.create_model(world.caller(), replace(SPEC, name=composed))
+        assert again.model == old.model
+        assert world.machine.known_as(f"{composed}@part0@7") == f"{decomposed}@part0@7"
+        other = await stored(world, composed)
+        assert other.model != old.model
+        assert [world.leader.describe(name=name).model for name in (decomposed, composed)] == [old.model, other.model]
+        await world.leader.lifecycle.delete_model(world.caller(), other.model, 1, force=False)
+        assert world.leader.describe(name=composed) == old
+
+    async def stored(world: World, name: str) -> Model:
+        answer = await world.leader.commit_for(world.caller(), CreateModel(replace(SPEC, name=name)))
+        await world.leader._leadership.reconciler.everywhere(answer.value, lambda group: group.view >= 1)  # type: ignore[union-attr]
+        return world.leader.describe(model=answer.value)
 
     run(story)

@@ -5,13 +5,24 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from paramserver.consensus.runtime.interface import Outcome
 from paramserver.server.catalogue import snapshots
-from paramserver.server.catalogue.commands import Envelope, ExpireLease, PublishVersion, RollBack, decode, encode
+from paramserver.server.catalogue.commands import (
+    Envelope,
+    ExpireLease,
+    PublishVersion,
+    RollBack,
+    TakeCut,
+    decode,
+    encode,
+)
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.publishing import _kept
+from paramserver.server.catalogue.publishing import _kept, available
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import Model, PublishedVersion
@@ -25,11 +36,13 @@ STORED = Path(__file__).parents[2] / "compat" / "catalogue-published.snapshot"
 
 
 class Publishing:
-    """A publisher of "p", with the calls that a client makes."""
+    """A publisher, with the calls that a client makes."""
 
-    def __init__(self, world: World, session: int) -> None:
+    def __init__(self, world: World, session: int, name: str = "p") -> None:
         self.world = world
         self.session = session
+        self.name = name
+        self.rollbacks = 0
         self.sequence = 100
         self.lease_epoch = 0
         self.model: Model
@@ -40,7 +53,7 @@ class Publishing:
 
     async def started(self) -> Publishing:
         lifecycle = self.world.leader.lifecycle
-        self.model = await lifecycle.create_model(self.caller(), weights_spec("p", 1, 4096))
+        self.model = await lifecycle.create_model(self.caller(), weights_spec(self.name, 1, 4096))
         if not self.model.open:
             claim = await lifecycle.claim_initialization(self.caller(), self.model.model, 1)
             await lifecycle.open_model(self.caller(), self.model.model, 1, claim.epoch)
@@ -48,10 +61,12 @@ class Publishing:
         return self
 
     async def staged(self, version: int) -> Model:
-        spec = weights_spec(f"p@{version}", 5000, 4096)
+        spec = weights_spec(f"{self.name}@{version}", 5000, 4096)
         return await self.world.leader.lifecycle.load_model(self.caller(), spec, Loaded(version, ()))
 
-    async def publish(self, version: int, *, weights: Model | None = None, layout: bytes = LAYOUT) -> Model:
+    async def publish(
+        self, version: int, *, weights: Model | None = None, layout: bytes = LAYOUT, parts: int = 0
+    ) -> Model:
         weights = weights or await self.staged(version)
         command = PublishVersion(
             model=self.model.model,
@@ -64,12 +79,15 @@ class Publishing:
             layout=layout,
             size=20_000,
             keep=2,
+            parts=parts,
         )
         return await self.world.leader.lifecycle.publish(self.caller(), command)
 
     async def roll_back(self, version: int) -> Model:
-        command = RollBack(self.model.model, 1, self.lease_epoch, version)
-        return await self.world.leader.lifecycle.roll_back(self.caller(), command)
+        command = RollBack(self.model.model, 1, self.lease_epoch, version, self.rollbacks)
+        model = await self.world.leader.lifecycle.roll_back(self.caller(), command)
+        self.rollbacks = model.rollbacks
+        return model
 
     def versions(self) -> list[tuple[int, int]]:
         return [(one.epoch, one.version) for one in self.world.machine.models[self.model.model].published]
@@ -219,6 +237,36 @@ def test_what_is_being_read_stays_until_nobody_says_so() -> None:
     run(story)
 
 
+def test_what_a_cut_needs_stays_whoever_reads_and_publishes_meanwhile() -> None:
+    """A backup began anew for ever: readers of older versions came first, and a version that was published while the
+    leader took note of the cut replaced the one in it."""
+
+    async def story(world: World) -> None:
+        publisher = await Publishing(world, world.session).started()
+        for version in range(1, 7):
+            await publisher.publish(version)
+            world.leader.hold(world.machine.models[publisher.model.model].published[-1].weights)
+        later = {version: await publisher.staged(version) for version in range(7, 10)}
+        propose = world.leader._propose
+
+        async def answered_late(payload: bytes) -> Outcome:
+            outcome = await propose(payload)
+            for _ in range(20):
+                await asyncio.sleep(0)
+            return outcome
+
+        world.leader._propose = answered_late
+        cutting = asyncio.create_task(world.leader._take_cut(TakeCut(world.session, ())))
+        await asyncio.sleep(0)
+        world.leader._propose = propose
+        for version, weights in later.items():
+            await publisher.publish(version, weights=weights)
+        await cutting
+        assert (1, 6) in publisher.versions()
+
+    run(story)
+
+
 def test_a_stored_snapshot_is_read() -> None:
     """As a server wrote it: two whole versions, and a delta from the first to the second."""
     copy = CatalogueMachine((1, 2, 3))
@@ -293,3 +341,11 @@ def test_commands_come_back_as_they_were() -> None:
         envelope = Envelope(command, 5, 6, SECRET)
         assert decode(encode(envelope)) == envelope
     assert snapshots.FORMAT == 4
+
+
+def test_a_version_that_is_held_by_its_delta_stays_when_its_whole_has_come() -> None:
+    command: Any = SimpleNamespace(keep=1, keep_deltas=2, keep_bytes=0, held=(202).to_bytes(8, "little"))
+    kept: tuple[PublishedVersion, ...] = (PublishedVersion(1, 1, b"", b"", 101, 1000, 0, 0),)
+    for version in range(2, 10):
+        kept = _kept((*kept, PublishedVersion(1, version, b"", b"", 100 + version, 1000, 200 + version, 10)), command)
+    assert list(available(kept)) == [2, 9]

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from paramserver.consensus.runtime.interface import Committed, Refused
+from paramserver.server.catalogue.state import Member, Round
 from paramserver.server.observe.disk_space import DiskSpace, Space
 from paramserver.server.observe.load import MODELS_MAX as LOADS_MAX
 from paramserver.server.observe.load import Load
@@ -57,6 +58,7 @@ def everything() -> str:
     """Each series once at least."""
     steps, load = StepFigures(Clock()), Load()
     load.stream(1, 7).pushed(10)
+    load.push_streams[7] += 1
     steps.contributed(7, 0, first=True, last=True)
     state = pb.GroupState(group=1, role="leader", serving=True)
     state.members.add(node=1)
@@ -66,6 +68,9 @@ def everything() -> str:
 
     one = metrics([shard(7, "mine")], load, steps)
     one._status = status
+    rounds = (Round(3, 4, (Member(1, 1, 1),), late=(0,)), Round(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)))
+    model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds)
+    one._catalogue = lambda: [model]
     one._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
     one._disk.seen = Space(1, 1, 1, 1)
     return asyncio.run(one.text()).decode()
@@ -83,6 +88,15 @@ def test_steps_wait_for_the_late_rank() -> None:
     assert 'paramserver_rank_late_seconds_total{model="mine",rank="1"} 1.5' in text
     assert 'paramserver_rank_last_total{model="mine",rank="1"} 3.0' in text
     assert 'paramserver_model_steps_total{model="mine"} 3.0' in text
+
+
+def test_streams_of_rounds_are_told_apart() -> None:
+    """Their members are silent while they work, for hours: no sign that training stands."""
+    load = Load()
+    load.push_streams.update({1: 2, 2: 3})
+    shards = [shard(1, "steps"), shard(2, "rounds", mode=Mode.ROUNDS), shard(3, "idle")]
+    found = re.findall(r"model_push_streams({.*} .*)", text_of(shards, load, StepFigures(Clock())))
+    assert sorted(found) == ['{mode="fixed",model="steps"} 2.0', '{mode="rounds",model="rounds"} 3.0']
 
 
 def test_commits_are_timed_and_refusals_are_not() -> None:
@@ -159,3 +173,11 @@ def test_a_scrape_lets_the_event_loop_go_on(monkeypatch: pytest.MonkeyPatch) -> 
     asyncio.run(run())
     assert len({turn for turn, _ in parts}) == len(parts) > 20, "each family has a turn of its own"
     assert max(lines for _, lines in parts) < 2 * RANK_SERIES_MAX
+
+
+def test_the_latest_round_names_who_was_late() -> None:
+    assert re.findall(r"^paramserver_(\w*round.*)", everything(), re.MULTILINE) == [
+        'model_rounds_total{model="mine"} 5.0',
+        'round_members{model="mine"} 2.0',
+        'round_late{model="mine",rank="1"} 1.0',
+    ]

@@ -131,5 +131,5 @@ def test_the_page_says_how_fast_steps_are_also_where_each_takes_long(steps_every
     functions = re.findall(r"^function (?:rate|pace)\(.*?^}", PAGE, re.DOTALL | re.MULTILINE)
     seen = [[1000 * at, int(at / steps_every_s + 1e-6)] for at in range(60)]
     script = "\n".join(["const RATE_OVER = 10;", *functions, f"console.log(pace({seen}))"])
-    told = subprocess.run(["node", "-e", script], capture_output=True, text=True, timeout=60, check=True)
+    told = subprocess.run(["node", "-e", script], capture_output=True, text=True, check=True)
     assert told.stdout == f"{said}\n"

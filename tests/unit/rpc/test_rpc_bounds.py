@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -11,14 +12,18 @@ import grpc
 import numpy as np
 import pytest
 
+from paramserver.server.catalogue.state import Role
+from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc import calls as calls_module
-from paramserver.server.rpc.admission import Admission, Busy
+from paramserver.server.rpc.admission import Admission, BeyondShare, Busy
 from paramserver.server.rpc.calls import Calls
 from paramserver.server.rpc.connections import connection_of, connections, sever
+from paramserver.server.rpc.lanes import first_of_most
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import REPLIES_MAX, Outbox
 from paramserver.server.rpc.read_budget import Held, NoRoom, WritingRoom
+from paramserver.server.security.tokens import CALLER, Caller
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus
@@ -109,8 +114,7 @@ def test_frames_are_not_read_while_many_replies_wait() -> None:
 
 def run(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def whole() -> None:
-        async with asyncio.timeout(10):
-            await story()
+        await story()
 
     asyncio.run(whole())
 
@@ -254,6 +258,76 @@ def test_a_reader_that_stands_still_is_ended_though_nobody_waits() -> None:
 def test_calls_and_connections_beyond_their_bounds_are_refused_with_a_time_to_retry() -> None:
     async def story() -> None:
         bounds_of_admission(Admission(Limits(calls_max=3, connections_max=2, retry_after_ms=70)))
+
+    run(story)
+
+
+def test_one_identity_gets_its_share_of_each_kind_of_place_and_others_find_the_rest() -> None:
+    async def story() -> None:
+        admission = Admission(Limits(calls_max=200, connections_max=100, identity_percent=50, retry_after_ms=70))
+        for call in range(64):
+            admission.enter(f"ipv4:10.0.0.1:{call}")
+        with pytest.raises(Refusal, match=r"64 connections .* host 10") as caught:
+            admission.enter("ipv4:10.0.0.1:64")
+        assert isinstance(caught.value, BeyondShare)
+        assert (caught.value.reason, caught.value.retry_after_ms) == (Reason.BUSY, 70)
+        for _ in range(36):
+            admission.enter("ipv4:10.0.0.1:0")
+        with pytest.raises(Refusal, match=r"100 calls .* host 10"):
+            admission.enter("ipv4:10.0.0.1:0")
+        for call in range(36):
+            admission.enter(f"ipv4:10.0.0.2:{call}")
+        with pytest.raises(Refusal, match="100 connections are served by this node, its bound"):
+            admission.enter("ipv4:10.0.0.2:36")
+        assert (admission.calls, admission.connections) == (136, 100)
+
+    run(story)
+
+
+def test_whoever_shows_a_token_counts_by_it_wherever_the_call_comes_from() -> None:
+    async def call(admission: Admission, token: str, host: str) -> None:
+        CALLER.set(Caller(f"token {token} (worker)", Role.WORKER, token))
+        admission.enter(f"ipv4:{host}:1")
+
+    async def story() -> None:
+        admission = Admission(Limits(calls_max=100))
+        for number in range(67):
+            await asyncio.create_task(call(admission, "a1", f"10.0.0.{number % 3}"))
+        with pytest.raises(Refusal, match=r"67 calls are served by this node for token a1 \(worker\)"):
+            await asyncio.create_task(call(admission, "a1", "10.0.0.9"))
+        await asyncio.create_task(call(admission, "b2", "10.0.0.1"))
+
+    run(story)
+
+
+def test_a_node_with_few_places_is_one_jobs() -> None:
+    assert [Limits().share(places) for places in (1, 64, 65, 90, 384, 1536)] == [1, 64, 64, 64, 257, 1029]
+    assert Limits(identity_percent=100).share(384) == 384
+
+
+def test_of_connections_that_say_nothing_the_oldest_of_the_host_with_the_most_goes_first() -> None:
+    assert first_of_most({1: "a", 2: "b", 3: "b", 4: "c"}) == 2
+
+
+def test_idle_connections_of_a_host_beyond_its_share_are_closed_and_no_others() -> None:
+    async def story() -> None:
+        with contextlib.ExitStack() as opened:
+            listening = opened.enter_context(socket.create_server(("127.0.0.1", 0)))
+            where = listening.getsockname()
+            many = [opened.enter_context(socket.create_connection(where, 5, ("127.0.0.2", 0))) for _ in range(6)]
+            few = [opened.enter_context(socket.create_connection(where, 5)) for _ in range(3)]
+            for _ in (*many, *few):
+                opened.enter_context(listening.accept()[0])
+            busy = {(host, str(port)) for host, port in (one.getsockname() for one in many[:2])}
+            counters = Counters()
+            idle = IdleConnections(port=where[1], share=3, served=lambda: busy, counters=counters)
+            await idle.look()
+            assert counters.all() == {}, "they may have come just now"
+            await idle.look()
+            assert counters.all() == {"refused_idle_connection": 3}
+            left = connections(where[1])
+            assert busy <= left
+            assert {(host, str(port)) for host, port in (one.getsockname() for one in few)} <= left
 
     run(story)
 

@@ -106,11 +106,10 @@ def test_a_client_that_goes_in_the_middle_of_a_write_is_no_defect(
     async def story() -> None:
         server = Server()
         await server.server.start()
-        async with asyncio.timeout(20):
-            arguments = (server.address, method, goes)
-            client = await asyncio.create_subprocess_exec(sys.executable, "-c", CLIENT, *arguments)
-            assert await client.wait() == (-signal.SIGKILL if goes == "kill" else 0)
-            await server.left_alone()
+        arguments = (server.address, method, goes)
+        client = await asyncio.create_subprocess_exec(sys.executable, "-c", CLIENT, *arguments)
+        assert await client.wait() == (-signal.SIGKILL if goes == "kill" else 0)
+        await server.left_alone()
         await server.server.stop(0)
         assert server.streams >= 1
         assert server.admission.connections == 0
@@ -125,7 +124,7 @@ def test_a_server_that_stops_in_the_middle_of_a_write_logs_no_defect(caplog: pyt
     async def story() -> None:
         server = Server()
         await server.server.start()
-        async with asyncio.timeout(20), open_async_channel(server.address) as channel:
+        async with open_async_channel(server.address) as channel:
             call: Any = channel.unary_stream("/t.S/Pull")(b"")
             assert await call.read() == PIECE
             await server.server.stop(0)

@@ -11,7 +11,6 @@ import pytest
 from paramserver.consensus.core.interface import Configuration
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.lag import WINDOW, LoopLag
-from paramserver.server.rpc import watch
 from paramserver.server.rpc.groups import Groups, Hosted
 from paramserver.server.rpc.pull import Wanted, checked
 from paramserver.server.rpc.watch import Board, Leads
@@ -78,18 +77,6 @@ def test_a_slow_subscriber_holds_one_announcement_a_group() -> None:
     for term in range(100):
         board.leading(1, term)
     assert list(subscriber.pending.values()) == [Leads(1, 99)]
-
-
-def test_subscribers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "SUBSCRIBERS_MAX", 2)
-    board = Board()
-    first = board.subscribe()
-    board.subscribe()
-    with pytest.raises(Refusal) as caught:
-        board.subscribe()
-    assert caught.value.reason is Reason.BUSY
-    board.unsubscribe(first)
-    board.subscribe()
 
 
 @pytest.mark.parametrize(

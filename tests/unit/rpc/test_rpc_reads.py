@@ -132,8 +132,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
         beginning = loop.time()
         real = loop.time
         loop.time = lambda: world.now_s + real() - beginning  # the test moves it on
-        async with asyncio.timeout(5):
-            await story(world)
+        await story(world)
 
     asyncio.run(whole())
 

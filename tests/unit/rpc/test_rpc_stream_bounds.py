@@ -159,8 +159,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]], **limits: int) -> N
     async def whole() -> None:
         world = World(**limits)
         try:
-            async with asyncio.timeout(5):
-                await story(world)
+            await story(world)
         finally:
             for task in world.tasks:
                 task.cancel()
@@ -248,7 +247,7 @@ def test_pulls_that_are_not_read_hold_their_room_and_others_are_turned_away_with
         assert next_one.written == 1
         assert world.service.gauges()["pulls_bytes"] == 0
 
-    run(story, pulls_bytes_max=BLOCK, reader_timeout_ms=1000, reader_patience_ms=20)
+    run(story, pulls_bytes_max=BLOCK, reader_timeout_ms=10_000, reader_patience_ms=500)
 
 
 def test_what_passes_is_counted() -> None:

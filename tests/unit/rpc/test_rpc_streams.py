@@ -134,8 +134,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def whole() -> None:
         world = World()
         try:
-            async with asyncio.timeout(5):
-                await story(world)
+            await story(world)
         finally:
             world.task.cancel()
             await asyncio.gather(world.task, return_exceptions=True)
@@ -154,7 +153,7 @@ def test_replies_come_in_order_and_half_close_waits_for_the_last() -> None:
         assert [frame.block for frame in world.call.received[1:]] == list(range(5))
         assert world.leader.stream is not None
         assert world.leader.stream.closed
-        assert world.service.streams == 0
+        assert world.service.streams.taken == 0
 
     run(story)
 

@@ -215,3 +215,16 @@ def test_a_full_disk_does_not_keep_a_node_from_hearing_what_group_0_tells(caplog
     asyncio.run(scenario())
     assert "no space for data/directory" in caplog.text
     assert "Traceback" not in caplog.text
+
+
+def test_node_remembers_that_an_upgraded_leader_repeats_itself() -> None:
+    """Otherwise, started again while it is cut off, it would honour its tokens for ever."""
+    saved: list[pb.Directory] = []
+
+    async def scenario() -> None:
+        bench = Bench(save=saved.append)
+        for repeats in (False, True, True):
+            await bench.hosting.directory(2, nodes((4, NodeState.ACTIVE)), {}, repeats=repeats)
+
+    asyncio.run(scenario())
+    assert [one.repeats for one in saved] == [False, True]

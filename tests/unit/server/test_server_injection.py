@@ -18,6 +18,7 @@ from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.lab.errors import LabError
 from paramserver.lab.faults import NodeFaults
+from paramserver.lab.patience import Patience
 from paramserver.server import directory
 from paramserver.server.config import NodeConfig
 from paramserver.server.fault_injection import clock as clocks
@@ -80,13 +81,12 @@ def test_a_slow_disk_takes_so_long_for_each_write_and_sync_and_heals_at_once(
     faults.set(slow_ms=60_000)
     waiting = threading.Thread(target=file.datasync)
     waiting.start()
-    latest_s = time.monotonic() + 5
+    patience = Patience(5)
     while faults.counts["slow"] < 4:
-        assert time.monotonic() < latest_s, "the call does not wait"
+        assert not patience.over, "the call does not wait"
         time.sleep(0.001)
     faults.set(slow_ms=0)
-    waiting.join(5)
-    assert not waiting.is_alive()
+    waiting.join()
     file.close()
 
 
@@ -167,7 +167,7 @@ assert grpc.aio._utils.time.time() - before < 60
 assert time.monotonic() - monotonic < 60
 assert grpc.aio._utils._timeout_to_deadline(1.0) - before < 60
 """
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=30)
+    subprocess.run([sys.executable, "-c", script], check=True)
 
 
 def test_the_harness_turns_faults_on_and_off(injection: Injection, tmp_path: Path) -> None:

@@ -38,6 +38,33 @@ def test_guesses_are_limited_by_host_and_token() -> None:
     assert held.holder(GOOD, "a").token == KNOWN.token
 
 
+def test_tokens_hold_for_a_time_without_word_from_group_0() -> None:
+    """Who revokes one cannot tell a server that is cut off. Calls that run end, too."""
+
+    async def story() -> None:
+        now_s = [100.0]
+        held = tokens.Tokens(lambda: now_s[0], trust_s=60.0)
+        held.told([KNOWN])
+        now_s[0] += 59.0
+        caller = held.holder(GOOD, "a")
+        async with asyncio.timeout(None) as until:
+            with held.running(caller, until):
+                await asyncio.sleep(0)
+                left_s = (until.when() or 0.0) - asyncio.get_running_loop().time()
+                assert 0 < left_s <= 1
+                held.told([KNOWN])
+                assert (until.when() or 0.0) - asyncio.get_running_loop().time() > 30
+        now_s[0] += 60.0
+        with pytest.raises(Refusal, match="has not heard from group 0 for 60 s") as why:
+            held.holder(GOOD, "a")
+        assert why.value.retryable, "another server may know"
+        held.told([KNOWN], repeats=False)
+        now_s[0] += 1e6
+        assert held.holder(GOOD, "a").token == KNOWN.token, "the leader is of a version that does not repeat itself"
+
+    asyncio.run(story())
+
+
 def test_what_is_counted_is_bounded() -> None:
     guesses = tokens.Guesses(lambda: 0.0)
     for number in range(2 * tokens.GUESSERS_MAX):
@@ -94,3 +121,18 @@ def test_tokens_that_have_ended_take_no_room_from_new_ones() -> None:
     made = pb.AccessToken(token="new", digest=bytes(32), role=Role.WORKER)
     asyncio.run(service.tokens(pb.TokensRequest(create=made)))
     assert told == [("1", True), ("new", True)], "token 0 does not end"
+
+
+def test_a_call_that_is_ending_keeps_no_other_under_a_revoked_token() -> None:
+    async def story() -> None:
+        held = tokens.Tokens()
+        held.told([KNOWN])
+        caller = held.holder(GOOD, "a")
+        async with asyncio.timeout(None) as other, asyncio.timeout(0) as ending:
+            with held.running(caller, ending), held.running(caller, other):
+                with pytest.raises(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+                held.told([])
+                assert other.when() is not None
+
+    asyncio.run(story())

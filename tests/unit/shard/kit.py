@@ -152,6 +152,7 @@ class Log:
         if self.full:
             done(Refused(1, 1, full=True))
             return
+        assert crc32c(payload) == crc, "followers would refuse it"
         self.pending.append((Entry(1, 0, EntryKind.NORMAL, payload, crc), done))
 
     def commit(self) -> None:

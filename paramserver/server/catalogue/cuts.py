@@ -1,0 +1,144 @@
+"""Cuts of everything, at group 0's leader: all models as they were at one moment, while they are trained (R4
+pinned-step).
+
+All data groups stand still for a few round trips: their leaders finish the sums that they have, and take no further
+contributions. Meanwhile group 0 pins every trained model at the highest version that one of its blocks has, in one
+command, and the groups note the pins. Then each group says whether it stood still all the time; if one did not, because
+its leader changed or the time was up, there was no such moment, and the cut has to be taken again. Invariants: what a
+client saw before it began a step that is in the cut is in the cut, too; nobody waits longer than the groups' own bound,
+whoever dies. Must not know: how nodes are reached, what is done with the pins.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TypeVar
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import GroupId
+from paramserver.server.catalogue.commands import PinModel, TakeCut
+from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.observations import NodeClient, ObservedGroup
+from paramserver.server.catalogue.reconciler import ShardReconciler
+from paramserver.server.catalogue.state import AccessToken, Model, ModelId, PinStage, SessionId
+from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.spec import Mode
+
+T = TypeVar("T")
+
+STILL_S = 4.0
+"""How long a cut may take. Then training goes on without it."""
+RETRY_AFTER_MS = 200
+
+
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """Group 0's state at that moment. `pinned`: the trained models that have values; their pins hold the versions."""
+
+    models: Mapping[ModelId, Model]
+    pinned: frozenset[ModelId]
+    tokens: tuple[AccessToken, ...]
+
+
+class Cuts:
+    """For one term of group 0's leader. `commit`: in group 0."""
+
+    def __init__(
+        self,
+        machine: CatalogueMachine,
+        node_client: NodeClient,
+        reconciler: ShardReconciler,
+        commit: Callable[[TakeCut], Awaitable[object]],
+    ) -> None:
+        self._machine = machine
+        self._node_client = node_client
+        self._reconciler = reconciler
+        self._commit = commit
+        self._turn = asyncio.Lock()
+        self._number = 0
+
+    async def take(self, session: SessionId) -> Cut:
+        """The pins are that session's, and replace those of an earlier cut of its. Raises `Refusal`; asked again, it
+        takes another one."""
+        async with self._turn:
+            self._number += 1
+            groups = _groups(self._machine.models)
+            _check_free(self._machine.models, session)
+            # Before anything stands still: a group without a leader would only hold the others up.
+            leaders = await _all(self._node_client.look(group) for group in groups)
+            try:
+                async with asyncio.timeout(STILL_S):
+                    paused = await _all(self._node_client.pause(one, self._number) for one in leaders)
+                    if _groups(self._machine.models) != groups:
+                        raise _again("a model came or went meanwhile")
+                    cut = await self._pin(session, paused)
+            except TimeoutError:
+                raise _again(f"the groups did not stand still together within {STILL_S:g} s") from None
+            finally:
+                resuming = asyncio.ensure_future(self._resume(leaders))  # it goes on if the caller gives up
+                await asyncio.wait([resuming])
+            if failed := resuming.result():
+                raise _again(str(failed[0]))
+            return cut
+
+    async def _resume(self, leaders: Iterable[ObservedGroup]) -> list[BaseException]:
+        """Of groups that did not stand still all the time: why."""
+        calls = (self._node_client.resume(one, self._number) for one in leaders)
+        return [one for one in await asyncio.gather(*calls, return_exceptions=True) if isinstance(one, BaseException)]
+
+    async def _pin(self, session: SessionId, paused: Iterable[Mapping[ModelId, int]]) -> Cut:
+        """A block at the highest version has it from all ranks, so every rank had begun that step: the other blocks get
+        there by themselves."""
+        steps: dict[ModelId, int] = {}
+        for versions in paused:
+            for model, version in versions.items():
+                steps[model] = max(version, steps.get(model, 0))
+        trained = _trained(self._machine.models)
+        await self._commit(
+            TakeCut(session, tuple(PinModel(one.model, one.generation, steps.get(one.model, 0)) for one in trained))
+        )
+        models, tokens = self._machine.models, tuple(self._machine.placement.tokens.values())
+        pinned = frozenset(one.model for one in trained)
+
+        def placed(number: int) -> Callable[[Model], bool | None]:
+            def look(now: Model) -> bool | None:
+                if now.pin is None or now.pin.number != number or now.pin.stage is PinStage.ENDED:
+                    raise _again(f"the pin of {now.spec.name!r} ended before it was placed")
+                return True if now.pin.stage is PinStage.PLACED else None
+
+            return look
+
+        pins = {model: one.pin.number for model in pinned if (one := models.get(model)) and one.pin}
+        await _all(self._reconciler.until(model, placed(number)) for model, number in pins.items())
+        return Cut(models, pinned, tokens)
+
+
+def _trained(models: Mapping[ModelId, Model]) -> list[Model]:
+    return [one for one in models.values() if one.open and not one.loading and one.spec.mode is not Mode.PUBLISHED]
+
+
+def _groups(models: Mapping[ModelId, Model]) -> tuple[GroupId, ...]:
+    """All that hold blocks of trained models."""
+    return tuple(sorted({group for model in _trained(models) for group in model.groups}))
+
+
+def _check_free(models: Mapping[ModelId, Model], session: SessionId) -> None:
+    for model in _trained(models):
+        if model.pinned is not None and model.pinned.session != session:
+            raise Refusal(
+                Reason.CONFLICT, f"version {model.pinned.step} of model {model.spec.name!r} is being saved by another"
+            )
+
+
+async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Every result, once all calls have ended. Raises the first refusal."""
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    for one in results:
+        if isinstance(one, BaseException):
+            raise one
+    return [one for one in results if not isinstance(one, BaseException)]
+
+
+def _again(why: str) -> Refusal:
+    return Refusal(Reason.NOT_READY, f"no cut was taken: {why}", retry_after_ms=RETRY_AFTER_MS)
