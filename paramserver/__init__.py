@@ -1,9 +1,12 @@
 """A parameter server that cannot lose a step; `paramserver.connect()` is the front door."""
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
 
+# As type checkers know it. To import it from `typing` would take longer than all else here.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from paramserver import aio, errors, jax
     from paramserver import torch as torch
     from paramserver import vllm as vllm
@@ -109,7 +112,7 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> "Any":
     # Looked up on first use: servers import this package too, and have no need of the worker.
     home = _HOMES.get(name)
     if home is None:

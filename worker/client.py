@@ -24,7 +24,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction
+from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction, composed
 from paramserver.wire.tls import Tls
 from paramserver.worker.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
 from paramserver.worker.calls import Calls
@@ -401,7 +401,10 @@ class Client(ModelAdmin):
 
     def _rank_before(self, name: str) -> int | None:
         """The rank that this session had in an earlier process, as far as its file tells."""
-        if self._file is None or self._file.session.model != name or any(one.name == name for one in self._models):
+        same = composed(name)
+        if self._file is None or composed(self._file.session.model) != same:
+            return None
+        if any(composed(one.name) == same for one in self._models):
             return None
         return self._file.session.rank
 

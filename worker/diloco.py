@@ -13,18 +13,19 @@ counted it; the inner optimizer's state is never touched. Must not know: rosters
 
 from __future__ import annotations
 
+import itertools
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
 import torch
 
 from paramserver.wire.optimizers import EXPECTED, OptimizerSpec, momentum
-from paramserver.wire.spec import WEIGHT_MAX
+from paramserver.wire.spec import WEIGHT_MAX, Mode
 from paramserver.worker.arguments import given_fields
 from paramserver.worker.client import Client, connect
-from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
+from paramserver.worker.errors import DeadlineExceeded, InvalidArgument, NotFound
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model
 from paramserver.worker.spec import rounds
@@ -113,7 +114,8 @@ class DiLoCo:
         outer: what the servers do with the mean of what the workers changed. None: momentum(0.7, 0.9, nesterov=True).
             sgd(1.0) takes the mean of the workers' weights: local SGD.
         codec: how it travels: "bf16", "fp32", "fp16", "int8", "topk".
-        fragments: parts of the parameters that are exchanged one after the other, spread over `sync_every` steps.
+        fragments: parts of the parameters that are exchanged one after the other, spread over `sync_every` steps. It
+            stays the same for as long as the run exists.
         delay: local steps that go on while a fragment is exchanged.
         alpha: how much of the local weights is kept when it was exchanged: 0 none, also of what changed meanwhile; 1
             all.
@@ -143,6 +145,12 @@ class DiLoCo:
         self._owns_client = not isinstance(servers, Client)
         self._client = servers if isinstance(servers, Client) else connect(servers, **given_fields(timeout=timeout))
         try:
+            there = _fragments_of(self._client, name, trained)
+            if there not in (0, fragments):
+                raise InvalidArgument(
+                    f"fragments {fragments}: the run {name!r} has {there}",
+                    f"pass fragments={there} to go on with it, or another name to begin a new one",
+                )
             for number, part in enumerate(parts):
                 model = self._client.model(
                     name if fragments == 1 else f"{name}.{number}",
@@ -295,6 +303,27 @@ def _check(inner: Any, sync_every: Any, fragments: Any, delay: Any, alpha: Any, 
         raise InvalidArgument(f"alpha {alpha!r}", "expected a number from 0 to 1")
     if late not in LATE:
         raise InvalidArgument(f"late {late!r}", f"expected one of {', '.join(map(repr, LATE))}")
+
+
+def _fragments_of(client: Client, name: str, parameters: Collection[str]) -> int:
+    """How many the run of that name has; 0: there is no such run."""
+
+    def tensors(model: str) -> set[str]:
+        try:
+            found = client.describe(model)
+        except NotFound:
+            return set()
+        return {one.name for one in found.spec.tensors} if found.open and found.spec.mode is Mode.ROUNDS else set()
+
+    wanted, seen = set(parameters), set[str]()
+    if tensors(name) == wanted:
+        return 1
+    for number in itertools.count():
+        more = tensors(f"{name}.{number}")
+        if not more:
+            break
+        seen |= more
+    return number if seen == wanted else 0
 
 
 def _split(parameters: dict[str, torch.nn.Parameter], fragments: int) -> list[dict[str, torch.nn.Parameter]]:

@@ -11,7 +11,9 @@ import asyncio
 import contextlib
 import itertools
 import os
+from collections.abc import Callable, Coroutine
 from pathlib import Path
+from typing import Any
 
 from paramserver.wire.spec import Mode
 from paramserver.wire.versions import part_name
@@ -21,7 +23,7 @@ from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded, Loader
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
-from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, Round
+from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, Round
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress, reporting
@@ -111,11 +113,32 @@ class ModelAdmin:
         timeout: float,
         progress: Progress | None,
     ) -> Future[Saved]:
-        self._calls.check()
-        place = files.check_path(path, reading=False)
         if step is not None:
             check_version("step", step)
-        saver = Saver(
+        saver = self._saver()
+        return self._start_writing(name, path, saver, lambda tell: saver.run(name, step, tell), timeout, progress)
+
+    def _start_save_pinned(
+        self,
+        model: Description,
+        pin: PinGrant,
+        path: str | os.PathLike[str],
+        timeout: float,
+        progress: Progress | None,
+    ) -> Future[Saved]:
+        """Save a version that is pinned already, with the learning rates of `model`."""
+        saver = self._saver()
+
+        async def rates() -> tuple[tuple[int, float], ...]:
+            return model.rates
+
+        return self._start_writing(
+            model.spec.name, path, saver, lambda tell: saver.read(model, pin, tell, rates), timeout, progress
+        )
+
+    def _saver(self) -> Saver:
+        self._calls.check()
+        return Saver(
             network=self._network,
             cluster=self._cluster,
             routes=self._routes,
@@ -123,8 +146,19 @@ class ModelAdmin:
             replicas=self._replicas,
         )
 
+    def _start_writing(
+        self,
+        name: str,
+        path: str | os.PathLike[str],
+        saver: Saver,
+        read: Callable[[Progress], Coroutine[Any, Any, Checkpoint]],
+        timeout: float,
+        progress: Progress | None,
+    ) -> Future[Saved]:
+        place = files.check_path(path, reading=False)
+
         async def work() -> Saved:
-            checkpoint = await reporting(progress, lambda tell: saver.run(name, step, tell))
+            checkpoint = await reporting(progress, read)
             size = await asyncio.to_thread(files.write, place, checkpoint)
             return Saved(str(place), checkpoint.step, size)
 

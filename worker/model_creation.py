@@ -22,7 +22,7 @@ import numpy as np
 
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
-from paramserver.wire.spec import ModelSpec
+from paramserver.wire.spec import ModelSpec, composed
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.concurrency.user_threads import apart
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
@@ -66,7 +66,7 @@ class ModelCreator:
             await self._refuse_unless_open(name, problem)
         while True:
             initializer.state = f"another call of this client is opening model {name!r}"
-            async with self._filling.setdefault(name, asyncio.Lock()):
+            async with self._filling.setdefault(composed(name), asyncio.Lock()):
                 described = await self._create(spec, asked)
                 if initial is not None:
                     try:
@@ -106,6 +106,7 @@ class ModelCreator:
                     found = await self._catalogue.describe(asked.name)
                 except NotFound:
                     continue  # it was deleted meanwhile
+                asked = replace(asked, name=found.spec.name)  # its accents may be written in another way
                 if spec.any_blocks and found.spec == replace(asked, block_bytes=found.spec.block_bytes):
                     return found
                 if not found.open and not (holder := await self._removed(found)):

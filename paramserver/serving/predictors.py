@@ -51,7 +51,7 @@ def from_module(text: str) -> Maker:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise NoPredictor(f"module {module!r} needs {error.name!r}, which is not installed") from None
         raise NoPredictor(f"there is no module {module!r}, neither in this folder nor installed") from None
-    except Exception as error:
+    except (Exception, SystemExit) as error:  # a script may end its process
         raise NoPredictor(f"module {module!r} cannot be imported: {type(error).__name__}: {error}") from error
     predictor = getattr(found, name, None)
     if not callable(predictor):

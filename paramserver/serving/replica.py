@@ -79,7 +79,7 @@ class Newest:
         self._pulled = weights.version
         try:
             predict = self._make(weights)
-        except Exception as error:
+        except (Exception, SystemExit) as error:  # nobody would follow any more
             log.exception("version %d of %s cannot be used", weights.version, self._name)
             if self.replica is None:
                 cause = f"version {weights.version} of {self._name!r} cannot be used: {type(error).__name__}: {error}"

@@ -143,7 +143,7 @@ class Service:
         except OF_INPUTS as error:
             kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
             return said(400, escape(f"{kind}{error}", SENTENCE_MAX) or "the predictor takes no such input")
-        except Exception as error:
+        except (Exception, SystemExit) as error:  # asyncio would end the whole process
             log.exception("version %d cannot answer a request", replica.version)
             return said(500, f"the predictor failed with {type(error).__name__}; the log says more")
         answer = {"version": replica.version, "epoch": replica.epoch, "predictions": predictions}

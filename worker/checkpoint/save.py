@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -72,19 +72,35 @@ class Saver:
         model = self.model = await self._catalogue.describe(name)
         if not model.open:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until it was initialised")
-        async with self._pinned(model, step) as pin:
+        pin = await self._catalogue.pin(model, step)
+
+        async def rates() -> tuple[tuple[int, float], ...]:
+            # A new learning rate that holds from an earlier step may have become final meanwhile.
+            return (await self._catalogue.describe_again(model)).rates
+
+        return await self.read(model, pin, progress, rates)
+
+    async def read(
+        self,
+        model: Description,
+        pin: PinGrant,
+        progress: Progress,
+        rates: Callable[[], Awaitable[tuple[tuple[int, float], ...]]],
+    ) -> Checkpoint:
+        """Read a version that is pinned, and release it. `rates()`: asked when it was read. As `run` otherwise."""
+        self.model = model
+        async with self._released(model, pin):
             self.step = pin.step
             pulling = self._pull(model, pin, progress)
             weights, slots, scalars = await beside(pulling, self._keep(model, pin))
-            # Described again: a new learning rate that holds from an earlier step may have become final meanwhile.
-            described = await self._catalogue.describe_again(model)
+            known = await rates()
         return Checkpoint(
             spec=model.spec,
             step=pin.step,
             weights=weights,
             slots=slots,
             scalars=scalars,
-            rates=needed_rates(described.rates, pin.step),
+            rates=needed_rates(known, pin.step),
             origin=f"cluster {self._cluster.identity.hex()}, model {model.model}, generation {model.generation}",
         )
 
@@ -120,10 +136,9 @@ class Saver:
         return parts[0], tuple(parts[1:]), scalars
 
     @contextlib.asynccontextmanager
-    async def _pinned(self, model: Description, step: int | None) -> AsyncIterator[PinGrant]:
-        pin = await self._catalogue.pin(model, step)
+    async def _released(self, model: Description, pin: PinGrant) -> AsyncIterator[None]:
         try:
-            yield pin
+            yield
         finally:
             with contextlib.suppress(TimeoutError, ParameterServerError):
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):

@@ -86,6 +86,8 @@ class Description:
     """(step, learning rate) of the latest changes that are final, in the order in which they were made."""
     published: tuple[PublishedVersion, ...] = ()
     """Of a published model: the versions that are kept. The last one is the newest."""
+    rollbacks: int = 0
+    """How often these versions went back, or those of another part of the same whole."""
     newest: tuple[Description, ...] = ()
     """The models that hold the newest version, where they were asked for, too."""
 
@@ -244,8 +246,15 @@ class Catalogue:
         """`version`: a `PublishVersion` message."""
         return self._description(await self._command(Method.PUBLISH, pb.PublishRequest(publish=version)))
 
-    async def roll_back(self, model: Description, lease_epoch: int, version: int) -> Description:
-        wish = pb.RollBack(model=model.model, generation=model.generation, lease_epoch=lease_epoch, version=version)
+    async def roll_back(self, model: Description, lease_epoch: int, version: int, rollbacks: int) -> Description:
+        """`rollbacks`: of which the caller knows."""
+        wish = pb.RollBack(
+            model=model.model,
+            generation=model.generation,
+            lease_epoch=lease_epoch,
+            version=version,
+            rollbacks=rollbacks,
+        )
         return self._description(await self._command(Method.ROLL_BACK, pb.RollBackRequest(roll_back=wish)))
 
     async def create(self, spec: ModelSpec) -> Description:
@@ -266,13 +275,9 @@ class Catalogue:
             view=view_from_proto(message.view),
             open=message.open,
             ranks=tuple(RankHolder(one.rank, one.lease_epoch, one.held, one.session) for one in message.ranks),
-            rates=tuple((one.step, one.learning_rate) for one in message.rates if one.stage > 1),
-            published=tuple(
-                PublishedVersion(
-                    one.epoch, one.version, one.digest, one.layout, one.weights, one.size, one.delta, one.delta_size
-                )
-                for one in message.published
-            ),
+            rates=rates_of(message),
+            published=published_of(message),
+            rollbacks=message.rollbacks,
             newest=tuple(map(self._description, message.newest)),
         )
 
@@ -348,6 +353,12 @@ class Catalogue:
     async def release_pin(self, model: Description, pin: int) -> None:
         request = pb.ReleasePinRequest(model=model.model, generation=model.generation, pin=pin)
         await self._command(Method.RELEASE_PIN, request)
+
+    async def cut(self) -> Any:
+        """Everything at one moment, as a `BackupResponse`. The pins are this client's, and replace those of an earlier
+        cut. Not a command: asked again, it is another cut."""
+        request = pb.BackupRequest(session=await self._open_session(), secret=self._session.secret)
+        return await self._call(Method.BACKUP, request)
 
     async def load(self, spec: ModelSpec, step: int, rates: tuple[tuple[int, float], ...]) -> LoadGrant:
         request = pb.LoadModelRequest(
@@ -528,3 +539,17 @@ def _checked(spec: ModelSpec) -> Any:
 
 class _Moved(Exception):
     pass
+
+
+def rates_of(message: Any) -> tuple[tuple[int, float], ...]:
+    """(first step, learning rate) of the changes whose step is final. `message`: a `ModelDescription`."""
+    return tuple((one.step, one.learning_rate) for one in message.rates if one.stage > 1)
+
+
+def published_of(message: Any) -> tuple[PublishedVersion, ...]:
+    return tuple(
+        PublishedVersion(
+            one.epoch, one.version, one.digest, one.layout, one.weights, one.size, one.delta, one.delta_size
+        )
+        for one in message.published
+    )

@@ -14,19 +14,21 @@ import time
 from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from paramserver.wire.spec import NonFinite
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
-from paramserver.worker.errors import DeadlineExceeded, Unavailable
-from paramserver.worker.futures import settled
+from paramserver.worker.errors import DeadlineExceeded, ParameterServerError, Unavailable
+from paramserver.worker.futures import Future, settled
 from paramserver.worker.publish import publisher as blocking
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published
-from paramserver.worker.publish.subscriber import NOTHING, Weights
+from paramserver.worker.publish.subscriber import NOTHING, Waiting, Weights
 from paramserver.worker.publish.subscriber import Subscriber as BlockingSubscriber
 
 if TYPE_CHECKING:
     from paramserver.worker.aio import Client
+
+T = TypeVar("T")
 
 
 class Publisher:
@@ -97,7 +99,9 @@ class Subscriber:
         reader = self._subscriber
         end = reader._end(timeout)
         found = await settled(reader._start_pull(version, min_version, NOTHING, timeout))
-        return found or await _in_thread(lambda: reader._step(version, min_version or 0, None, end))
+        if found is None:
+            found = await _awaited(reader._step(version, min_version or 0, None, end))
+        return found
 
     async def follow(self, *, timeout: float | None = None) -> AsyncIterator[Weights]:
         """`paramserver.Subscriber.follow`, for `async for`: arrays of the shapes that were published. Raises what that
@@ -110,9 +114,7 @@ class Subscriber:
                 try:
                     found = await settled(reader._start_pull(None, None, reader._core.seen, left))
                     if found is None:
-                        # Whoever cancels this waits for the thread.
-                        until = time.monotonic() + min(left, reader._calls.timeout_s)
-                        found = await _in_thread(partial(reader._step, None, 0, reader._seen_step, until))
+                        found = await _awaited(reader._step(None, 0, reader._seen_step, time.monotonic() + left))
                     break
                 except (DeadlineExceeded, Unavailable):
                     if end is not None and time.monotonic() >= end:
@@ -123,6 +125,27 @@ class Subscriber:
         """`paramserver.Subscriber.lag`: how many versions lie between what was returned last and the newest. Raises
         NotFound, DeadlineExceeded, Closed, Forked."""
         return await _in_thread(lambda: self._subscriber.lag)
+
+
+async def _awaited(waiting: Waiting[T]) -> T:
+    """Wait on this event loop."""
+    answer: Callable[[], Any] = partial(next, waiting)
+    while True:
+        try:
+            wanted = answer()
+        except StopIteration as ended:
+            found: T = ended.value
+            return found
+        try:
+            if isinstance(wanted, Future):
+                answer = partial(waiting.send, await settled(wanted))
+            elif isinstance(wanted, float):
+                await asyncio.sleep(wanted)
+                answer = partial(waiting.send, None)
+            else:
+                answer = partial(waiting.send, await _in_thread(wanted))
+        except ParameterServerError as error:
+            answer = partial(waiting.throw, error)
 
 
 async def _in_thread(function: Callable[[], Any]) -> Any:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -17,14 +18,14 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.wire.checksum import digest
-from paramserver.wire.codecs import Codec, encode
+from paramserver.wire.codecs import Codec, Encoded, encode, finite
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import NAME_CHARACTERS_MAX, TENSORS_MAX, NonFinite
 from paramserver.worker import errors
 from paramserver.worker.device.arrays import bits_of, widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError
-from paramserver.worker.publish.deltas import Changes
+from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, Changes
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 Array: TypeAlias = npt.NDArray[Any]
@@ -75,6 +76,10 @@ FLOATS = ("F64", "F32", "F16", BF16)
 ROUNDED = {None: None, "fp32": "F32", "bf16": BF16, "fp16": "F16"}
 """What `dtype` of a publisher makes of floats; None: nothing."""
 ALIGNED = 8
+LOOKED_AT = 1021
+"""One byte in so many says whether a version is mostly new. Odd, so that each byte of a number has its turn."""
+BESIDE_FROM = 8 << 20
+"""Versions of so many bytes are compared on two threads."""
 DESCRIPTION_BYTES_MAX = 100_000_000
 """As safetensors has it."""
 
@@ -83,7 +88,12 @@ def packed(
     tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite, before: Packed | None = None
 ) -> Packed:
     """`before`: the last version, whose memory is used again, and whose bytes are lost, if the layout is the same.
-    Raises InvalidArgument, which names the tensor, and NonFinite; then `before` is as it was."""
+    Raises what `checked` does; then `before` is as it was."""
+    return written(checked(tensors, dtype, non_finite), before)
+
+
+def checked(tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite) -> dict[str, tuple[str, Array]]:
+    """What `written` takes. Raises InvalidArgument, which names the tensor, and NonFinite."""
     if not isinstance(tensors, Mapping):
         raise InvalidArgument(f"weights: {type(tensors).__name__}", "expected a mapping of tensor names to arrays")
     if not 1 <= len(tensors) <= TENSORS_MAX:
@@ -91,7 +101,7 @@ def packed(
     found = {
         name: tensors.bits(name) if isinstance(tensors, Contents) else _bits_of(name, tensors[name]) for name in tensors
     }
-    return written({_checked(name): _typed(name, *bits, dtype, non_finite) for name, bits in found.items()}, before)
+    return {_checked_name(name): _typed(name, *bits, dtype, non_finite) for name, bits in found.items()}
 
 
 def written(arrays: Mapping[str, tuple[str, Array]], before: Packed | None = None) -> Packed:
@@ -115,18 +125,46 @@ def written(arrays: Mapping[str, tuple[str, Array]], before: Packed | None = Non
     if not again:
         raw[:ALIGNED] = np.frombuffer(len(text).to_bytes(ALIGNED, "little"), np.uint8)
         raw[ALIGNED:first] = np.frombuffer(text, np.uint8)
-    changes = Changes(flat) if again else None
-    for name in order:
-        start, stop = (first + offset for offset in description[name]["data_offsets"])
-        array = arrays[name][1]
-        if changes is not None:
-            changes.put(start, np.ascontiguousarray(array).reshape(-1).view(np.uint8))
-        else:
-            np.copyto(raw[start:stop].view(array.dtype).reshape(array.shape), array)
+    places = [(first + description[name]["data_offsets"][0], arrays[name][1]) for name in order]
+    if before is None or not again or _mostly_new(raw, places):
+        for start, array in places:
+            np.copyto(raw[start : start + array.nbytes].view(array.dtype).reshape(array.shape), array)
+        return Packed(flat, size, layout, digest([raw[:size].data]))
+    changes = _changes(flat, places)
     named = digest([raw[:size].data])
-    if before is None or changes is None:
-        return Packed(flat, size, layout, named)
     return before if named == before.named else Packed(flat, size, layout, named, before.named, changes.delta())
+
+
+def _mostly_new(raw: Bytes, places: Sequence[tuple[int, Array]]) -> bool:
+    """Whether so much differs from the version before that looking for each difference is in vain, going by a few
+    bytes."""
+    looked = differing = 0
+    for start, array in places:
+        if array.flags.c_contiguous:
+            some = array.reshape(-1).view(np.uint8)[::LOOKED_AT]
+            looked += some.size
+            differing += int(np.count_nonzero(raw[start : start + array.nbytes : LOOKED_AT] != some))
+    return differing > WORTH * looked and looked > LOOKED_AT
+
+
+def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> Changes:
+    """Put arrays at these bytes of the version before, on two threads if they are large."""
+
+    def put(some: Sequence[tuple[int, Array]]) -> Changes:
+        changes = Changes(flat)
+        for start, array in some:
+            changes.put(start, np.ascontiguousarray(array).reshape(-1).view(np.uint8))
+        return changes
+
+    # An array that begins at an odd byte shares a word with the one before it.
+    half = next((at for at, (start, _) in enumerate(places) if start * 2 >= flat.nbytes and start % WORD_BYTES == 0), 0)
+    if not half or flat.nbytes < BESIDE_FROM:
+        return put(places)
+    with ThreadPoolExecutor(1, "paramserver-changes") as beside:
+        later = beside.submit(put, places[half:])
+        changes = put(places[:half])
+        changes.go_on(later.result())
+    return changes
 
 
 def _bits_of(name: str, value: Any) -> tuple[Array, str]:
@@ -157,7 +195,7 @@ def _values8(kind: str) -> npt.NDArray[np.float32]:
 VALUES8 = {kind: _values8(kind) for kind in (F8_E4M3, F8_E5M2)}
 
 
-def _checked(name: object) -> str:
+def _checked_name(name: object) -> str:
     """Names of state dicts, which may hold dots."""
     if not isinstance(name, str) or not name or len(name) > NAME_CHARACTERS_MAX or not name.isprintable():
         raise InvalidArgument(f"tensor {str(name)[:50]!r}", f"expected a printable name, up to {NAME_CHARACTERS_MAX}")
@@ -181,16 +219,20 @@ def _typed(name: str, array: Array, bits: str, dtype: str | None, non_finite: No
                 array = np.frombuffer(encode(Codec.BF16, flat), TYPES[BF16]).reshape(array.shape)
             else:
                 array = values.astype(TYPES[kind])
-    if non_finite is not NonFinite.ALLOW and (kind in FLOATS or kind in VALUES8):
-        finite = _finite(kind, array)
-        if not np.all(finite):
-            place = int(np.argmin(np.reshape(finite, -1)))
-            raise errors.NonFinite(
-                f"tensor {name!r} element {place} is no finite number as {kind}",
-                "nothing was published; a publisher with non_finite=ALLOW takes such values",
-                tensor=name,
-            )
+    if non_finite is not NonFinite.ALLOW and (kind in FLOATS or kind in VALUES8) and not _all_finite(kind, array):
+        place = int(np.argmin(np.reshape(_finite(kind, array), -1)))
+        raise errors.NonFinite(
+            f"tensor {name!r} element {place} is no finite number as {kind}",
+            "nothing was published; a publisher with non_finite=ALLOW takes such values",
+            tensor=name,
+        )
     return kind, array
+
+
+def _all_finite(kind: str, array: Array) -> bool:
+    if kind in (BF16, "F16"):  # by their bits, in cache: NumPy looks at one float16 at a time
+        return finite(Encoded(Codec.BF16 if kind == BF16 else Codec.FP16, array.ravel("K").view(np.uint16)))
+    return bool(np.all(_finite(kind, array)))
 
 
 def _finite(kind: str, array: Array) -> Any:
@@ -265,11 +307,11 @@ class Contents(Mapping[str, Array]):
     def __len__(self) -> int:
         return len(self.tensors)
 
-    def around(self, places: npt.NDArray[np.int64], size: int) -> set[str]:
-        """Names of the tensors that have one of these bytes, or of the `size - 1` behind each. `places` ascend."""
+    def around(self, places: npt.NDArray[np.int64]) -> set[str]:
+        """Names of the tensors that have a byte in one of these words. `places` ascend."""
         starts = np.fromiter(self._starts.values(), np.int64, len(self))
         ends = starts + np.fromiter((raw.size for _, _, raw in self.tensors.values()), np.int64, len(self))
-        hit = np.searchsorted(places, ends) > np.searchsorted(places, starts - size + 1)
+        hit = np.searchsorted(places, -(-ends // WORD_BYTES)) > np.searchsorted(places, starts // WORD_BYTES)
         return {name for name, one in zip(self.tensors, hit, strict=True) if one}
 
     def torch(self) -> dict[str, Any]:

@@ -23,13 +23,11 @@ Words: TypeAlias = npt.NDArray[np.uint16]
 
 _WORD = np.dtype("<u2")
 WORD_BYTES = _WORD.itemsize
-_FOUR = np.dtype("<u8")
-_LANES = _FOUR.itemsize // _WORD.itemsize
 _HEAD = struct.Struct("<QQQ")
 _LONG = -128
 _MORE = 255
-_PIECE = 1 << 16
-"""Words that are compared and copied at a time."""
+_PIECE = 1 << 19
+"""Words that are compared and copied at a time. With fewer, two threads mostly wait for the interpreter's lock."""
 WORTH = 0.6
 """A delta that is no shorter than this share of the whole is not sent."""
 
@@ -51,9 +49,10 @@ class Changes:
     def __init__(self, flat: Flat) -> None:
         self._raw = flat.view(np.uint8)
         self._words = flat.view(_WORD)
-        self._changed: list[npt.NDArray[np.int64]] = []
+        self._place_type = np.int32 if self._words.size < 2**31 else np.int64
+        self._changed: list[npt.NDArray[np.signedinteger]] = []
         self._differences: list[Words] = []
-        self._left = int(WORTH * flat.nbytes) // 2
+        self._left = self._most = int(WORTH * flat.nbytes) // 2
         """How many more words may differ until a delta is surely not worth it."""
 
     def put(self, start: int, new: npt.NDArray[np.uint8]) -> None:
@@ -77,43 +76,38 @@ class Changes:
         self._note(first, before, self._words[first:end])
 
     def _note(self, first: int, old: Words, new: Words) -> None:
-        if old.size % _LANES or _unaligned(old) or _unaligned(new):
-            places = np.flatnonzero(old != new)
-            old, new = old[places], new[places]
-        else:  # four words at a time: in most of these nothing has changed
-            before, after = old.view(_FOUR), new.view(_FOUR)
-            lanes = np.flatnonzero(before != after)
-            old, new = before[lanes].view(_WORD), after[lanes].view(_WORD)
-            within = np.flatnonzero(old != new)
-            places = lanes[within // _LANES] * _LANES + within % _LANES
-            old, new = old[within], new[within]
+        places = _true_places(old != new)
         if places.size:
             self._left -= places.size
-            self._changed.append(places + first)
-            self._differences.append(new - old)
+            self._differences.append(new.take(places) - old.take(places))
+            self._changed.append((places + first).astype(self._place_type))
+
+    def go_on(self, later: Changes) -> None:
+        """Add what was put behind all of this, into the same memory."""
+        self._changed += later._changed
+        self._differences += later._differences
+        self._left += later._left - self._most
 
     def delta(self) -> tuple[Flat, int] | None:
         """As `delta_of`."""
         if self._left < 0:
             return None
-        changed = np.concatenate([np.empty(0, np.int64), *self._changed])
+        changed = np.concatenate([np.full(1, -1, self._place_type), *self._changed])
         differences = np.concatenate([np.empty(0, _WORD), *self._differences])
-        if not (np.diff(changed) > 0).all():  # a word of two small tensors, both of which changed
+        gaps, changed = np.diff(changed), changed[1:]
+        if changed.size and gaps.min() < 1:  # a word of two small tensors, both of which changed
             changed, place = np.unique(changed, return_inverse=True)
             summed = np.zeros(changed.size, _WORD)
             np.add.at(summed, place, differences)
-            differences = summed
+            differences, gaps = summed, np.diff(changed, prepend=-1)
+        gaps -= 1
         short = differences.view(np.int16).astype(np.int8)
         long = (short != differences.view(np.int16)) | (short == _LONG)
         short[long] = _LONG
-        gaps = np.diff(changed, prepend=-1) - 1
         far = np.flatnonzero(gaps >= _MORE)
-        lengths = np.ones(changed.size, np.int64)
-        lengths[far] += gaps[far] // _MORE
+        more = np.repeat(far, gaps[far] // _MORE)
         gaps[far] %= _MORE
-        ends = np.cumsum(lengths)
-        places = np.full(int(ends[-1]) if changed.size else 0, _MORE, np.uint8)
-        places[ends - 1] = gaps
+        places = np.insert(gaps.astype(np.uint8), more, _MORE)
         parts = (differences[long].view(np.uint8), short.view(np.uint8), places)
         size = _HEAD.size + sum(part.size for part in parts)
         if size >= WORTH * self._raw.size:
@@ -134,21 +128,39 @@ class Delta:
         if length < 0 or at + count + length != delta.size:
             raise ProtocolError("this is no delta: its parts do not fit its size")
         gaps, short = delta[at + count :], delta[at : at + count].view(np.int8)
-        ends, long = gaps != _MORE, short == _LONG
-        self.places = np.cumsum(gaps, dtype=np.int64)[ends] + np.arange(np.count_nonzero(ends))
+        long = short == _LONG
+        self.places = _places(gaps)
         """Of the words."""
         if self.places.size != count or np.count_nonzero(long) != longs:
             raise ProtocolError("this is no delta: it has not a place and a difference for each word")
         self._differences = short.astype(np.int16).view(_WORD)
-        self._differences[long] = delta[_HEAD.size : at].view(_WORD)
+        if longs:
+            self._differences[long] = delta[_HEAD.size : at].view(_WORD)
 
     def apply(self, to: Flat) -> None:
         """Make the new version of the one in `to`. Raises ProtocolError, and then `to` is as it was."""
         words = to.view(_WORD)
         if self.places.size and self.places[-1] >= words.size:
             raise ProtocolError("this is no delta of that version: it names other places")
-        words[self.places] += self._differences
+        np.add.at(words, self.places, self._differences)  # one visit to each place, where += makes two
 
 
-def _unaligned(words: Words) -> bool:
-    return bool(words.ctypes.data % _FOUR.itemsize)
+def _true_places(flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.intp]:
+    """`np.flatnonzero`, which is slow where few are true: so groups of eight without any are left out first."""
+    if flags.size % 8:
+        return np.flatnonzero(flags)
+    groups = flags.view(np.uint64)
+    kept = np.flatnonzero(groups != 0)
+    within = np.flatnonzero(groups.take(kept).view(np.bool_))
+    return (kept.take(within >> 3) << 3) + (within & 7)
+
+
+def _places(gaps: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
+    """The places that these bytes of a delta stand for. Raises ProtocolError."""
+    if gaps.size and gaps[-1] == _MORE:
+        raise ProtocolError("this is no delta: it ends within a place")
+    more = np.flatnonzero(gaps == _MORE)
+    steps = (np.delete(gaps, more) + 1).astype(np.int64)
+    np.add.at(steps, more - np.arange(more.size), _MORE)
+    steps[:1] -= 1
+    return np.cumsum(steps, out=steps)

@@ -143,14 +143,15 @@ def _sync(folder: Path) -> None:
 
 def read(path: Path) -> Mapping[str, Any]:
     """The tensors of a .safetensors or .npz file, to be published. Raises InvalidArgument, CheckpointError."""
+    if path.is_dir():
+        raise InvalidArgument(f"{str(path)!r} is a folder", "name a .safetensors or .npz file")
     kind = path.suffix.lower()
     if kind not in (".safetensors", ".npz"):
         raise InvalidArgument(f"{str(path)!r}: a file of an unknown kind", "expected a name in .safetensors or .npz")
     try:
         if kind == ".safetensors":
             return Contents(np.fromfile(path, np.uint8))
-        with np.load(path, allow_pickle=False) as found:
-            return dict(found)
+        return _arrays(path)
     except FileNotFoundError:
         raise InvalidArgument(f"{str(path)!r} does not exist") from None
     except OSError as error:
@@ -159,3 +160,22 @@ def read(path: Path) -> Mapping[str, Any]:
         raise CheckpointError(f"{str(path)!r}: {error.cause}", error.hint or "the file is damaged") from None
     except Exception as error:  # zipfile, zlib and NumPy each raise their own for a damaged file
         raise CheckpointError(f"{str(path)!r} cannot be read: {error!r}"[:300], "the file is damaged") from None
+
+
+def _arrays(path: Path) -> dict[str, Any]:
+    """Of a .npz file. Raises ProtocolError for what is whole and holds no weights, and what NumPy raises."""
+    arrays = {}
+    with np.load(path, allow_pickle=False) as found:
+        for name in found.files:
+            try:
+                arrays[name] = found[name]
+            except ValueError as error:
+                if "allow_pickle" not in str(error):
+                    raise
+                raise ProtocolError(f"tensor {name!r} holds Python objects", "expected numbers") from None
+            if arrays[name].dtype.kind == "V":
+                raise ProtocolError(
+                    f"tensor {name!r} is of a type that .npz files cannot name, such as bfloat16",
+                    "save it as .safetensors",
+                )
+    return arrays

@@ -8,6 +8,7 @@ know: clusters, epochs.
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -16,9 +17,10 @@ import numpy as np
 from paramserver.wire.checksum import digest
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.worker.errors import ProtocolError
-from paramserver.worker.publish.contents import Contents
-from paramserver.worker.publish.deltas import WORD_BYTES, Delta
+from paramserver.worker.publish.contents import Bytes, Contents
+from paramserver.worker.publish.deltas import Delta
 
+COMPARED_BYTES = 1 << 18
 _OURS = 2
 """References to an array that only this module has: the attribute, and the argument of `getrefcount`."""
 
@@ -38,6 +40,8 @@ class Held:
         """The digest of the last version; empty: there is none."""
         self._flat: Flat | None = None
         self._before: _Before | None = None
+        self._taking = threading.Lock()
+        """Of `_before`: a `catch_up` that nobody waits for any more runs beside the next call."""
         self._changed: set[str] = set()
 
     def room(self, elements: int) -> Flat:
@@ -70,11 +74,24 @@ class Held:
             well = False
         if well:
             for delta in deltas:
-                self._changed |= Contents(flat.view(np.uint8)[:size]).around(delta.places * WORD_BYTES, WORD_BYTES)
+                self._changed |= Contents(flat.view(np.uint8)[:size]).around(delta.places)
             self._put(flat, named, deltas)
         else:
             self.named, self._flat = b"", None
         return well
+
+    def catch_up(self) -> None:
+        """Lead the memory that the next version takes to the last one, while there is time."""
+        with self._taking:
+            last, before = self._flat, self._before
+            if last is None or before is None or not before.deltas or sys.getrefcount(before.flat) > _OURS:
+                return
+            self._before = None  # whoever does not wait for this takes other memory
+        for delta in before.deltas:
+            delta.apply(before.flat)
+        with self._taking:
+            if self._flat is last:
+                self._before = _Before(before.flat, ())
 
     def taken(self, size: int) -> tuple[Contents, tuple[str, ...]]:
         """The last version, in place, and which tensors differ from when this was called before."""
@@ -84,12 +101,14 @@ class Held:
         return Contents(self._flat.view(np.uint8)[:size]), tuple(sorted(changed))
 
     def _put(self, flat: Flat, named: bytes, deltas: Sequence[Delta] | None) -> None:
-        self._before = None if self._flat is None else _Before(self._flat, deltas)
-        self._flat, self.named = flat, named
+        with self._taking:
+            self._before = None if self._flat is None else _Before(self._flat, deltas)
+            self._flat, self.named = flat, named
 
     def _taken(self) -> _Before | None:
         """The version before, unless somebody else still looks at it."""
-        before, self._before = self._before, None
+        with self._taking:
+            before, self._before = self._before, None
         return before if before is not None and sys.getrefcount(before.flat) <= _OURS else None
 
 
@@ -102,5 +121,13 @@ def _differing(old: Flat | None, new: Contents) -> set[str]:
     return {
         name
         for name, (kind, shape, raw) in new.tensors.items()
-        if name not in before or before[name][:2] != (kind, shape) or not np.array_equal(before[name][2], raw)
+        if name not in before or before[name][:2] != (kind, shape) or not _equal(before[name][2], raw)
     }
+
+
+def _equal(old: Bytes, new: Bytes) -> bool:
+    """Piece by piece: where most is new, the first one tells."""
+    return all(
+        np.array_equal(old[at : at + COMPARED_BYTES], new[at : at + COMPARED_BYTES])
+        for at in range(0, new.size, COMPARED_BYTES)
+    )

@@ -22,7 +22,7 @@ from paramserver.worker.errors import InvalidArgument, NotFound
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.contents import Packed, packed
 from paramserver.worker.publish.publishing import Keep, Published, Publishing
-from paramserver.worker.publish.subscriber import LOOK_S, NEWS_WAIT_MS, NOTHING, Following
+from paramserver.worker.publish.subscriber import LOOK_S, LOOK_S_MAX, NEWS_WAIT_MS, NOTHING, Following
 
 
 class PartPublishing:
@@ -51,31 +51,35 @@ class PartPublishing:
 
     async def publish(self, packing: Callable[[Packed | None], Packed], version: int) -> Published:
         """Returns when readers see all parts."""
+        known = self._own.rollbacks
         mine = await self._own.publish(packing, version)
         if self._whole is None:
-            whole = await self._there(self.name, version)
+            whole = await self._there(self.name, version, known)
             return replace(mine, epoch=whole.epoch, digest=whole.digest.hex())
-        found = [await self._there(part_name(self.name, part), version) for part in range(self._parts)]
+        found = [await self._there(part_name(self.name, part), version, known) for part in range(self._parts)]
         if (layouts := [one.layout for one in found]) != self._layouts:
             await self._check_names(version)
             self._layouts = layouts
-        published = await self._whole.publish(lambda _: listing(found), version)
+        published = await self._whole.publish(lambda _: listing(found), version, self._parts)
         self.state = ""
         return replace(published, size=mine.size, new_layout=mine.new_layout or published.new_layout)
 
-    async def _there(self, name: str, version: int) -> PublishedVersion:
-        """That version of a part, or of the whole, once it is published."""
-        known = NOTHING
+    async def _there(self, name: str, version: int, rollbacks: int) -> PublishedVersion:
+        """That version of a part, or of the whole, once it is published. Raises FailedPrecondition if versions went
+        back since there were so many `rollbacks`: it may never come then."""
+        known, look_s = NOTHING, LOOK_S
         while True:
             self.state = f"{name!r} has no version {version} yet"
             try:
                 published = (await self._to.catalogue.published(name, known, NEWS_WAIT_MS)).published
             except NotFound:
-                await asyncio.sleep(LOOK_S)
-                continue
+                published = ()
+                await asyncio.sleep(look_s)
+                look_s = min(2 * look_s, LOOK_S_MAX)
             if found := next((one for one in published if one.version == version), None):
                 return found
             known = (published[-1].epoch, published[-1].version) if published else NOTHING
+            await self._own.go_on(rollbacks)
 
     async def _check_names(self, version: int) -> None:
         """Raises InvalidArgument if a tensor is in two parts."""
@@ -90,7 +94,7 @@ class PartPublishing:
                     )
 
     async def roll_back(self, to: int) -> Published:
-        """To be called for every part."""
+        """The whole and all parts go back with the first call; each process makes one, to say that it knows."""
         rolled = None if self._whole is None else await self._whole.roll_back(to)
         mine = await self._own.roll_back(to)
         return rolled or mine
@@ -107,3 +111,9 @@ def listing(parts: Sequence[PublishedVersion]) -> Packed:
     digests = np.frombuffer(b"".join(one.digest for one in parts), np.uint8).reshape(len(parts), -1)
     made = packed({PARTS: digests}, None, NonFinite.REJECT)
     return replace(made, layout=digest([one.layout for one in parts]))
+
+
+def size_of(whole: PublishedVersion, parts: Sequence[Sequence[PublishedVersion]]) -> int:
+    """Bytes of the weights of a version. `parts`: the versions of each part, in their order, if there are any."""
+    found = [one for part in parts for one in part if one.version == whole.version]
+    return sum(one.size for one in found) if found and listing(found).named == whole.digest else whole.size

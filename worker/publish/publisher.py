@@ -19,7 +19,7 @@ from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.errors import Closed, InvalidArgument
 from paramserver.worker.futures import Future
 from paramserver.worker.publish.connection import connection_of
-from paramserver.worker.publish.contents import Contents, checked_dtype, packed
+from paramserver.worker.publish.contents import Contents, checked, checked_dtype, packed
 from paramserver.worker.publish.parts import PartPublishing
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published, Publishing
 from paramserver.worker.spec import check_name
@@ -116,7 +116,8 @@ class Publisher:
         version: above the newest one. The same version with the same bits, as after DeadlineExceeded, changes nothing.
         timeout: seconds.
 
-        Raises FailedPrecondition (readers have a newer version, or this one with other bits; see `rollback`),
+        Raises FailedPrecondition (readers have a newer version, or this one with other bits, or another process has
+        rolled back since; see `rollback`),
         RankTaken (another publisher took over), NonFinite, InvalidArgument, DeadlineExceeded (it may have been
         published all the same), Closed, Forked."""
         return self._calls.result(self._start_publish(weights, version, timeout))
@@ -124,15 +125,15 @@ class Publisher:
     def _start_publish(self, weights: Mapping[str, Any], version: int, timeout: float) -> Future[Published]:
         self._check()
         check_version("version", version)
-        if isinstance(weights, Mapping) and PARTS in weights and not isinstance(weights, Contents):
-            raise InvalidArgument(f"tensor {PARTS!r}", "versions in parts keep that name for themselves")
+        _check_tensor_names(weights)
         work = self._core.publish(lambda last: packed(weights, self._dtype, self._non_finite, last), version)
         return self._calls.start(work, timeout, f"publishing {self.name!r}", self._why)
 
     def rollback(self, to: int, *, timeout: float | None = None) -> Published:
         """Make version `to`, which must still be kept, the newest again. Readers are told by a higher epoch; later
-        versions go. Of parts, each process has to call it, before any publishes again. timeout: seconds; None: the
-        client's. Raises Gone (it names those that are kept), RankTaken, DeadlineExceeded, Closed, Forked."""
+        versions go. All parts go back with the first call, and each process has to make one: until then it is refused
+        when it publishes. timeout: seconds; None: the client's. Raises Gone (it names those that are kept), RankTaken,
+        DeadlineExceeded, Closed, Forked."""
         return self._calls.result(self._start_rollback(to, timeout))
 
     def _start_rollback(self, to: int, timeout: float | None) -> Future[Published]:
@@ -166,6 +167,18 @@ class Publisher:
         self._calls.check()
         if self._closed:
             raise Closed(f"the publisher of {self.name!r} is closed", "make another one")
+
+
+def check_weights(weights: Mapping[str, Any], dtype: str | None) -> None:
+    """Refuse what `publish` would, before there is a publisher: the name that it publishes under stays, also without
+    versions. Raises InvalidArgument, NonFinite."""
+    _check_tensor_names(weights)
+    checked(weights, dtype, NonFinite.REJECT)
+
+
+def _check_tensor_names(weights: Mapping[str, Any]) -> None:
+    if isinstance(weights, Mapping) and PARTS in weights and not isinstance(weights, Contents):
+        raise InvalidArgument(f"tensor {PARTS!r}", "versions in parts keep that name for themselves")
 
 
 def _is_number(value: object, least: int, most: int) -> bool:

@@ -8,6 +8,7 @@ nothing for readers, or says that it may have. Must not know: readers, threads.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,7 +19,7 @@ import numpy as np
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.layout import Flat
 from paramserver.wire.spec import BLOCK_BYTES_MIN
-from paramserver.wire.versions import DELTA, NEXT, SEPARATOR, rests_on
+from paramserver.wire.versions import DELTA, NEXT, SEPARATOR, rests_on, whole_name
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.concurrency.tasks import all_of, beside
@@ -80,6 +81,8 @@ class Publishing:
         self._lost: ParameterServerError | None = None
         self._model: Description
         self._lease: RankLease
+        self.rollbacks = 0
+        """Those that this publisher knows of, as the servers count them."""
         self._last: Packed | None = None
         """What was published last, or was to be: the next version is written over it."""
         self._published: tuple[int, tuple[PublishedVersion, ...]] | None = None
@@ -106,6 +109,7 @@ class Publishing:
             network=to.network, cluster=to.cluster, routes=to.routes, catalogue=to.catalogue, aside=to.aside
         )
         self._model = await initializer.run(created, {asked.tensors[0].name: np.zeros(1, np.float32)})
+        self.rollbacks = self._model.rollbacks
         self._lease = RankLease(to.catalogue, self._model, 0, changed=lambda: None, lost=self._lose)
         try:
             await self._lease.claim()
@@ -113,8 +117,9 @@ class Publishing:
             raise self._taken(taken) from None
         self._lease.start()
 
-    async def publish(self, packing: Callable[[Packed | None], Packed], version: int) -> Published:
-        """`packing`: makes the bytes, in the memory of the last version, which it is given."""
+    async def publish(self, packing: Callable[[Packed | None], Packed], version: int, parts: int = 0) -> Published:
+        """`packing`: makes the bytes, in the memory of the last version, which it is given. `parts`: how many hold this
+        version; 0: it has none."""
         async with self._turn:
             self._check_lease()
             last, self._last = self._last, None
@@ -123,14 +128,14 @@ class Publishing:
             except InvalidArgument:
                 self._last = last  # as it was
                 raise
-            return await self._under_lease(partial(self._put, contents, version))
+            return await self._under_lease(partial(self._put, contents, version, parts))
 
-    async def _put(self, contents: Packed, version: int, lease_epoch: int) -> Published:
+    async def _put(self, contents: Packed, version: int, parts: int, lease_epoch: int) -> Published:
         known, self._published = self._published, None
         if known is not None and known[0] == lease_epoch:
             published = known[1]
         else:
-            published = (await self._to.catalogue.describe_again(self._model)).published
+            published = await self.go_on(self.rollbacks)
         head = published[-1] if published else None
         if head is not None and version <= head.version:
             self._published = lease_epoch, published
@@ -142,11 +147,29 @@ class Publishing:
                 + ("published with other bits" if same else f"below the newest, {head.version}"),
                 "versions only rise; to go back, call rollback(to=)",
             )
-        self._published = lease_epoch, await self._send(contents, version, published, lease_epoch)
+        self._published = lease_epoch, await self._send(contents, version, parts, published, lease_epoch)
         # As group 0 counts: nobody else published since `head`, for the lease was checked with the command.
         new_layout = head is not None and head.layout != contents.layout
         epoch = head.epoch + new_layout if head is not None else 1
         return Published(version, epoch, contents.named.hex(), contents.size, new_layout)
+
+    async def go_on(self, rollbacks: int) -> tuple[PublishedVersion, ...]:
+        """What is kept now. Raises FailedPrecondition if versions went back since there were so many `rollbacks`: what
+        follows them then belongs to what is gone."""
+        now = await self._to.catalogue.describe_again(self._model)
+        if now.rollbacks != rollbacks:
+            raise self._went_back(now.published)
+        return now.published
+
+    def _went_back(self, published: tuple[PublishedVersion, ...]) -> FailedPrecondition:
+        name = whole_name(self.name)
+        if not published:
+            return FailedPrecondition(f"{name!r} was rolled back by another publisher", "make this publisher anew")
+        to = published[-1].version
+        return FailedPrecondition(
+            f"{name!r} was rolled back to version {to} by another publisher",
+            f"call rollback(to={to}) here, too, and go on from that version",
+        )
 
     async def _under_lease(self, work: Callable[[int], Awaitable[T]]) -> T:
         """`work` is given the lease's epoch. If the lease has ended, as after this process stood still, it is taken
@@ -166,7 +189,12 @@ class Publishing:
             return await work(self._lease.lease_epoch)
 
     async def _send(
-        self, contents: Packed, version: int, published: tuple[PublishedVersion, ...], lease_epoch: int
+        self,
+        contents: Packed,
+        version: int,
+        parts: int,
+        published: tuple[PublishedVersion, ...],
+        lease_epoch: int,
     ) -> tuple[PublishedVersion, ...]:
         """The whole, or what differs from the newest version, or both; one command opens them. Returns what is kept
         then."""
@@ -198,6 +226,7 @@ class Publishing:
                 keep=self._keep.versions,
                 keep_deltas=self._keep.deltas,
                 keep_bytes=self._keep.size or 0,
+                parts=parts,
             )
             if whole:
                 wish.weights, wish.weights_epoch = places[0].model, places[0].epoch
@@ -269,9 +298,11 @@ class Publishing:
 
     async def _roll_back(self, to: int, lease_epoch: int) -> Published:
         self._published = None
-        rolled = (await self._to.catalogue.roll_back(self._model, lease_epoch, to)).published
-        self._published = lease_epoch, rolled
-        return _shown(rolled[-1])
+        rolled = await self._to.catalogue.roll_back(self._model, lease_epoch, to, self.rollbacks)
+        if rolled.published[-1].version != to:  # another publisher went further back since
+            raise self._went_back(rolled.published)
+        self._published, self.rollbacks = (lease_epoch, rolled.published), rolled.rollbacks
+        return _shown(rolled.published[-1])
 
     async def _drop_later(self) -> None:
         later, self._later = self._later, None
@@ -285,7 +316,8 @@ class Publishing:
         await self._drop_later()
         await self._lease.close()
         if self._lost is None:
-            await self._lease.release()
+            with contextlib.suppress(NotFound, LeaseGone):  # it has ended, as after a rollback by another part
+                await self._lease.release()
 
     def _lose(self, error: ParameterServerError) -> None:
         self._lost = error

@@ -15,9 +15,9 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import numpy as np
 
@@ -40,10 +40,11 @@ from paramserver.worker.errors import (
 )
 from paramserver.worker.futures import Future
 from paramserver.worker.publish.connection import Connection, connection_of
-from paramserver.worker.publish.contents import Array, Contents, Packed, packed
+from paramserver.worker.publish.contents import Array, Contents, packed
 from paramserver.worker.publish.deltas import WORTH, Delta
 from paramserver.worker.publish.held import Held
 from paramserver.worker.pull.puller import Puller, Want
+from paramserver.worker.push.gradients import Norms
 from paramserver.worker.spec import check_name
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
@@ -60,10 +61,16 @@ LOOK_S = 0.05
 """How often to look at first for a next step of a model that is trained, and for a model that does not exist yet."""
 LOOK_S_MAX = 1.0
 """How often at last: a hundred readers may wait for a trainer that starts late, or whose steps take long."""
+IDLE_S = 0.1
+"""After so long without news a reader makes ready for them."""
 HOLD_S = 0.5
 """How often a reader says that it still reads, for which the servers keep a version for two seconds."""
 NOTHING = (0, 0)
 """Below every (epoch, version)."""
+
+Waiting: TypeAlias = Generator[Future[Any] | float | Callable[[], Any], Any, T]
+"""Work that can be waited for on a thread and on an event loop. It yields a call that was started, seconds to pause, or
+what takes a thread some time, and is sent the result."""
 
 
 class Weights(Mapping[str, Array]):
@@ -111,7 +118,9 @@ class Following:
         self.seen = NOTHING
         """(epoch, version) of what was returned last."""
         self.state = ""
-        """What it waits for, for error messages."""
+        """What it waits for."""
+        self._problems: Mapping[int, str] = {}
+        """Group -> what keeps it from reading the version that is being read."""
         self._to = to
         self._held = Held()
         self._turn = asyncio.Lock()
@@ -127,8 +136,10 @@ class Following:
         self._known: dict[int, Description] = {}
         """Models that hold the newest version, and are held for this reader now."""
         self._parts: list[Following] = []
-        self.joins = True
-        """Whether a version in parts comes as a whole; otherwise as the list of its parts, as a backup keeps it."""
+
+    def why(self) -> str:
+        """What it waits for, and why for so long, for error messages."""
+        return "; ".join([self.state, *(f"group {group}: {said}" for group, said in sorted(self._problems.items()))])
 
     async def pull(self, version: int | None, min_version: int, newer_than: tuple[int, int]) -> Weights | None:
         """None: the model is trained here."""
@@ -137,7 +148,8 @@ class Following:
         look_s = LOOK_S
         while True:
             try:
-                described = await catalogue.published(self.name, known, wait_ms)
+                asked = catalogue.published(self.name, known, wait_ms)
+                described = await (beside(asked, self._catch_up()) if wait_ms else asked)
             except NotFound as error:
                 self.state = error.cause
                 await asyncio.sleep(look_s)
@@ -152,17 +164,23 @@ class Following:
             if wanted is not None:
                 try:
                     weights = await self._read(described, wanted)
-                    if self.joins and PARTS in weights:
+                    if PARTS in weights:
                         weights = await self._joined(weights)
                     self.seen = (wanted.epoch, wanted.version)
                     return weights
                 except (NotFound, Gone):
-                    self.state = f"version {wanted.version} was replaced while it was read"
+                    self.state, self._problems = f"version {wanted.version} was replaced while it was read", {}
                     known = newer_than
                     continue
             newest = described.published[-1:]
             self.state = f"the newest version is {newest[0].version}" if newest else "nothing is published yet"
             known, wait_ms = (newest[0].epoch, newest[0].version) if newest else NOTHING, NEWS_WAIT_MS
+
+    async def _catch_up(self) -> None:
+        """What does not have to wait for the next version. Readers of the same machine may still be at the last one."""
+        await asyncio.sleep(IDLE_S)
+        async with self._turn:
+            await self._to.aside(self._held.catch_up)
 
     def _chosen(
         self,
@@ -210,19 +228,8 @@ class Following:
             if way is None:
                 raise Gone(f"version {wanted.version} of {self.name!r} is not kept", version=published[-1].version)
             start, held = way
-            if not held:
-                one = published[start]
-                flat = await self._bytes(one.weights, one.version, self._held.room)
-                await aside(partial(self._held.whole, flat, one.size, one.digest))
             steps = published[start + 1 : place + 1]
-            deltas: dict[int, Delta] = {}
-
-            async def fetch(one: PublishedVersion, into: dict[int, Delta] = deltas) -> None:
-                flat = await self._bytes(one.delta, one.version)
-                into[one.delta] = Delta(flat.view(np.uint8)[: one.delta_size])
-
-            await all_of(fetch(one) for one in steps)
-            ordered = [deltas[one.delta] for one in steps]
+            ordered = await (self._deltas(steps) if held else self._whole_and_deltas(published[start], steps))
             if (not held and not steps) or await aside(
                 partial(self._held.lead_on, ordered, wanted.size, wanted.digest)
             ):
@@ -233,6 +240,29 @@ class Following:
                 raise ProtocolError(
                     f"the deltas of version {wanted.version} of {self.name!r} do not lead to its digest"
                 )
+
+    async def _whole_and_deltas(self, base: PublishedVersion, steps: Sequence[PublishedVersion]) -> list[Delta]:
+        """Take `base` as the last version. The deltas are read first: they would be gone when a slow reader has the
+        whole, and it would begin anew for as long as versions are published."""
+        if base.weights not in self._known:
+            self._known[base.weights] = await self._to.catalogue.hold(base.weights)
+
+        async def read() -> tuple[list[Delta], Flat]:
+            return await self._deltas(steps), await self._bytes(base.weights, base.version, self._held.room)
+
+        deltas, flat = await beside(read(), self._hold(base.weights))
+        await self._aside(partial(self._held.whole, flat, base.size, base.digest))
+        return deltas
+
+    async def _deltas(self, steps: Sequence[PublishedVersion]) -> list[Delta]:
+        found: dict[int, Delta] = {}
+
+        async def fetch(one: PublishedVersion) -> None:
+            flat = await beside(self._bytes(one.delta, one.version), self._hold(one.delta))
+            found[one.delta] = await self._to.aside(partial(Delta, flat.view(np.uint8)[: one.delta_size]))
+
+        await all_of(fetch(one) for one in steps)
+        return [found[one.delta] for one in steps]
 
     async def _aside(self, function: Callable[[], T]) -> T:
         """For functions of `_held`, which is left to one that runs on when this is cancelled."""
@@ -262,7 +292,7 @@ class Following:
         return Weights(contents, listed.version, listed.epoch, listed.digest, changed)
 
     async def exactly(self, version: int, named: bytes) -> Weights:
-        """The version of that digest, without waiting. Raises Gone."""
+        """The version of that digest, without waiting; of one in parts their list. Raises Gone."""
         described = await self._to.catalogue.published(self.name, NOTHING, 0)
         wanted = next((one for one in described.published if (one.version, one.digest) == (version, named)), None)
         if wanted is None:
@@ -285,7 +315,9 @@ class Following:
             replicas=to.replicas,
             unknown=lambda: to.catalogue.check_exists(model),
         )
-        await beside(puller.pull(Want(), flat), self._hold(number))
+        self._problems = puller.problems
+        joins = not self._held.named  # who follows goes first
+        await puller.pull(Want(patient=joins), flat)
         self.received += flat.nbytes
         return flat
 
@@ -296,8 +328,9 @@ class Following:
             with contextlib.suppress(ParameterServerError):
                 await self._to.catalogue.hold(weights)
 
-    def trained(self, made: Packed, step: int, generation: int) -> Weights:
+    def trained(self, found: Tensors, generation: int) -> Weights:
         """A step of a model that is trained, as a version."""
+        made, step = packed(found, None, NonFinite.ALLOW), found.version
         with self._taking:
             self._held.whole(made.flat, made.size, made.named)
             contents, changed = self._held.taken(made.size)
@@ -326,7 +359,7 @@ class Subscriber:
         says what there is), Closed, Forked."""
         end = self._end(timeout)
         found = self._calls.result(self._start_pull(version, min_version, NOTHING, timeout))
-        return found or self._step(version, min_version or 0, None, end)
+        return found or self._result(self._step(version, min_version or 0, None, end))
 
     def _end(self, timeout: float | None) -> float:
         return time.monotonic() + (self._calls.timeout_s if timeout is None else timeout)
@@ -342,16 +375,16 @@ class Subscriber:
         return self._start(self._core.pull(version, min_version or 0, newer_than), timeout)
 
     def follow(self, *, timeout: float | None = None) -> Iterator[Weights]:
-        """Each newest version, beginning with that of now. Versions that are replaced while the caller works are left
-        out. Outlasts failures of servers. timeout: seconds to wait for the next one; None: for ever. Raises
-        DeadlineExceeded, Closed, Forked."""
+        """Each newest version, beginning with that of now, or with the next one if this subscriber has returned that of
+        now already. Versions that are replaced while the caller works are left out. Outlasts failures of servers.
+        timeout: seconds to wait for the next one; None: for ever. Raises DeadlineExceeded, Closed, Forked."""
         while True:
             end = None if timeout is None else time.monotonic() + timeout
             while True:
                 left = self._left(end)
                 try:
                     found = self._calls.result(self._start_pull(None, None, self._core.seen, left))
-                    found = found or self._step(None, 0, self._seen_step, time.monotonic() + left)
+                    found = found or self._result(self._step(None, 0, self._seen_step, time.monotonic() + left))
                     break
                 except (DeadlineExceeded, Unavailable):
                     if end is not None and time.monotonic() >= end:
@@ -374,44 +407,80 @@ class Subscriber:
             head = described.published[-1] if described.published else None
             newest = NOTHING if head is None else (head.epoch, head.version)
         else:
-            smallest = min(described.spec.tensors, key=lambda tensor: tensor.elements).name
-            newest = (described.generation, self._opened(None).pull([smallest], consistency=LINEARIZABLE).version)
+            newest = self._result(self._newest_step(self._end(None)))
         return 0 if newest <= self._core.seen else max(1, newest[1] - max(0, self._core.seen[1]))
 
     # --- models that are trained on the servers: a version is a step, an epoch a generation
 
-    def _opened(self, timeout: float | None) -> Model:
-        if self._trained is None:
-            self._trained = self._client.model(self.name, timeout=timeout)
-        return self._trained
-
-    def _step(self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float) -> Weights:
-        found: Tensors | None
+    def _step(
+        self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float
+    ) -> Waiting[Weights]:
         began = time.monotonic()
-        while True:
+
+        def start(model: Model) -> Future[Any]:
             left = max(0.001, end - time.monotonic())
-            try:
-                model = self._opened(left)
-                generation = model._engine.model.generation
-                known = newer_than[1] if newer_than is not None and newer_than[0] == generation else None
-                if version is not None:
-                    found = model.pull(version=version, timeout=left)
-                else:
-                    least = max(known if known is not None else -1, min_version - 1)
-                    found = model.pull(if_newer_than=least, timeout=left) if least >= 0 else model.pull(timeout=left)
-            except FailedPrecondition as error:
-                if isinstance(error, Gone) or self._trained is None:
-                    raise
-                self._trained.close()  # a checkpoint was loaded: there is another generation
-                self._trained = None
-                continue
+            if version is not None:
+                return model.pull_later(version=version, timeout=left)
+            same = newer_than is not None and newer_than[0] == model._engine.model.generation
+            least = max(newer_than[1] if newer_than is not None and same else -1, min_version - 1)
+            return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
+
+        while True:
+            found, generation = yield from self._of_model(start, end)
             if found is not None:
-                made = packed(found, None, NonFinite.ALLOW)
-                return self._core.trained(made, found.version, generation)
+                weights: Weights = yield partial(self._core.trained, found, generation)
+                return weights
             now = time.monotonic()
             if now >= end:
                 raise DeadlineExceeded(f"pull of {self.name!r}", "", why="there is no newer step yet")
-            time.sleep(min(max(LOOK_S, (now - began) / 4), LOOK_S_MAX, end - now))
+            yield min(max(LOOK_S, (now - began) / 4), LOOK_S_MAX, end - now)
+
+    def _newest_step(self, end: float) -> Waiting[tuple[int, int]]:
+        """(generation, step)"""
+
+        def start(model: Model) -> Future[Tensors]:
+            smallest = min(model.spec.tensors, key=lambda tensor: tensor.elements).name
+            return model.pull_later([smallest], consistency=LINEARIZABLE, timeout=max(0.001, end - time.monotonic()))
+
+        found, generation = yield from self._of_model(start, end)
+        return generation, found.version
+
+    def _of_model(self, start: Callable[[Model], Future[T]], end: float) -> Waiting[tuple[T, int]]:
+        """What the call gives that `start` starts, and the model's generation."""
+        while True:
+            try:
+                if self._trained is None:
+                    left = max(0.001, end - time.monotonic())
+                    self._trained = yield self._client._start_model(
+                        self.name, None, {}, None, None, "fp32", "fp32", Norms(), (), left
+                    )
+                model: Model = self._trained
+                return (yield start(model)), model._engine.model.generation
+            except FailedPrecondition as error:
+                if isinstance(error, Gone) or self._trained is None:
+                    raise
+                stale, self._trained = self._trained, None
+                yield stale.close  # a checkpoint was loaded: there is another generation
+
+    def _result(self, waiting: Waiting[T]) -> T:
+        """Wait on this thread."""
+        answer: Callable[[], Any] = partial(next, waiting)
+        while True:
+            try:
+                wanted = answer()
+            except StopIteration as ended:
+                found: T = ended.value
+                return found
+            try:
+                if isinstance(wanted, Future):
+                    answer = partial(waiting.send, self._calls.result(wanted))
+                elif isinstance(wanted, float):
+                    time.sleep(wanted)
+                    answer = partial(waiting.send, None)
+                else:
+                    answer = partial(waiting.send, wanted())
+            except ParameterServerError as error:
+                answer = partial(waiting.throw, error)
 
     # --- parts
 
@@ -421,4 +490,4 @@ class Subscriber:
         except BaseException:
             work.close()
             raise
-        return self._calls.start(work, timeout, f"pull of {self.name!r}", lambda: self._core.state)
+        return self._calls.start(work, timeout, f"pull of {self.name!r}", self._core.why)

@@ -22,6 +22,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Codec, Values
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus
+from paramserver.wire.lanes import VERSION as LANE
 from paramserver.wire.layout import Layout
 from paramserver.worker.cluster.catalogue import Description, Shard
 from paramserver.worker.cluster.discovery import Cluster
@@ -34,18 +35,22 @@ from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error, transient
-from paramserver.worker.transport.retry import Backoff, BackoffOptions
+from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Backoff, BackoffOptions
 
 ATTEMPT_TIMEOUT_S = 5.0
 """Of one call to one replica, which may have to wait there for a version that is being computed."""
 SILENCE_S = 1.0
 """How long a replica may send nothing before the next one is asked. It is less, as `Replicas.silence_s` says, while
 there are others that were not asked yet."""
-PIECE_BYTES = 8 << 20
+WAIT_S = 5.0
+"""The same after a server said that a patient pull has to wait, which it says again every second."""
+PIECE_BYTES = 32 << 20
 """Size of a piece, as fp32: large enough that the call costs little beside it, small enough that all replicas get a
-share of a model."""
+share of a large model. Groups share a smaller one out."""
 PIECE_BLOCKS_MAX = 1024
 """Servers refuse pulls that name more than 16,384."""
+LANE_BYTES = 1 << 20
+"""A pull of so many bytes, as fp32, is worth a connection of its own (`wire.lanes`)."""
 PIECES_A_REPLICA = 2
 """Pieces that one pull requests at a time from each replica of a group: one is sent while another is requested."""
 PIECES_MAX = 64
@@ -68,6 +73,8 @@ class Want:
     """The servers keep this version for this pull: a replica that does not have it yet will have it soon."""
     numbers: int = 0
     """Of a pinned version: how many numbers of the optimizer come with each block."""
+    patient: bool = False
+    """It is large, and servers let everything else go first. It takes as long as it does."""
 
     def fits(self, version: int) -> bool:
         return version == self.version if self.version is not None else version >= self.min_version
@@ -214,7 +221,8 @@ class Puller:
 
     async def _attempt(self, address: str, shard: Shard, missing: set[int], order: _Order, silence_s: float) -> None:
         want = order.want
-        frames = self._network.pull(address, self._request(shard, missing, want), ATTEMPT_TIMEOUT_S)
+        timeout_s = TIMEOUT_S_MAX if want.patient else ATTEMPT_TIMEOUT_S
+        frames = self._network.pull(address, self._request(shard, missing, want), timeout_s)
         outstanding = sum(map(self._layout.block_bytes, missing))
         self._replicas.count_requested(address, outstanding)
         try:
@@ -227,6 +235,9 @@ class Puller:
                         raise _Silent(f"{address} sent nothing for {silence_s:.2g} s") from None
                     if frame is None:
                         raise Refusal(Reason.NOT_READY, f"{address} ended the pull early")
+                    if frame.status is BlockStatus.WAIT:
+                        silence_s = WAIT_S
+                        continue
                     fresh = self._take(frame, missing, want, order.target)
                     order.got[frame.block] = PulledBlock(frame.version, frame.age_ms, fresh, frame.scalars)
                     arrived = self._layout.block_bytes(frame.block)
@@ -248,6 +259,8 @@ class Puller:
             codec=int(self._codec),  # type: ignore[arg-type]
             if_newer_than=want.newer_than,
             part=want.part,
+            patient=want.patient,
+            lane=LANE if sum(map(self._layout.block_bytes, missing)) >= LANE_BYTES else 0,
         )
         if want.version is not None:
             request.version = want.version

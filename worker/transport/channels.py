@@ -7,6 +7,7 @@ directions; a dead connection is noticed by keepalive. Must not know: who leads,
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import AsyncGenerator, Callable
 from typing import Any
@@ -24,6 +25,7 @@ from paramserver.wire.tls import Certificates
 from paramserver.worker.environment import AUTO, transport_from_environment
 from paramserver.worker.transport.lanes import LanePushStream, ShutLanes
 from paramserver.worker.transport.network import Method, PushMethod, PushStream, StreamEnded
+from paramserver.worker.transport.pull_lanes import PullLanes
 
 MESSAGE_BYTES_MAX = 8 << 20
 KEEPALIVE_MS = 10_000
@@ -63,6 +65,7 @@ RESPONSES: dict[Method, Callable[[bytes], Any]] = {
     Method.LOAD_MODEL: pb.LoadModelResponse.FromString,
     Method.PUBLISH: pb.ModelDescription.FromString,
     Method.ROLL_BACK: pb.ModelDescription.FromString,
+    Method.BACKUP: pb.BackupResponse.FromString,
 }
 
 
@@ -78,6 +81,7 @@ class GrpcNetwork:
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._lanes = transport_from_environment(transport) == AUTO
         self._shut_lanes = ShutLanes()
+        self._pull_lanes = PullLanes(self._shut_lanes, certificates)
         self.metadata: Callable[[], Metadata] = tuple
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
@@ -107,12 +111,20 @@ class GrpcNetwork:
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         method: Any = self._channel(address).unary_stream(PREFIX + "Data/Pull", request_serializer=_serialize)
-        call = method(request, timeout=timeout_s, metadata=self.metadata())
+
+        def ask(lane: int, key: bytes) -> GrpcPushStream:
+            request.lane, request.lane_key = lane, key
+            return GrpcPushStream(method(request, timeout=timeout_s, metadata=self.metadata()))
+
+        if request.lane and self._lanes and address not in self._shut_lanes:
+            async with contextlib.aclosing(self._pull_lanes.frames(address, ask)) as frames:
+                async for frame in frames:
+                    yield frame
+            return
+        call = ask(0, b"")
         try:
-            async for data in call:
+            while (data := await call.read()) is not None:
                 yield decode_block(data)
-        except grpc.aio.AioRpcError as error:
-            raise refusal_of(error) from None
         finally:
             call.cancel()
 
@@ -135,6 +147,7 @@ class GrpcNetwork:
         return channel is not None and channel.get_state() is grpc.ChannelConnectivity.READY
 
     async def close(self) -> None:
+        await self._pull_lanes.close()
         channels, self._channels = list(self._channels.values()), {}
         for channel in channels:
             await channel.close()

@@ -143,7 +143,7 @@ class LanePushStream:
         data = await self._call.read()
         offer = lanes.decode_offer(data) if data is not None else None
         if offer is not None:
-            lane = await self._open(offer)
+            lane = await opened(self._address, offer, self._shut, self._certificates)
             if lane is not None:
                 self._lane = lanes.LaneThreads(
                     lane, received=self._received, sent=self._one_sent, ended=self._lane_ended
@@ -155,21 +155,6 @@ class LanePushStream:
             data = None
         self._agreed.set()
         return data
-
-    async def _open(self, offer: lanes.Offer) -> lanes.Lane | None:
-        host = self._address.rpartition(":")[0].strip("[]")
-        opening = asyncio.ensure_future(
-            asyncio.to_thread(lanes.connect, host, offer, timeout_s=CONNECT_S, certificates=self._certificates)
-        )
-        try:
-            await asyncio.wait([opening])
-            return opening.result()
-        except OSError as error:
-            self._shut.add(self._address, offer.port, error)
-            return None
-        except asyncio.CancelledError:
-            opening.add_done_callback(_close)
-            raise
 
     # --- on the event loop
 
@@ -207,6 +192,25 @@ class LanePushStream:
 
     def _lane_ended(self, problem: Exception | None) -> None:
         self._tell(partial(self._over, problem))
+
+
+async def opened(
+    address: str, offer: lanes.Offer, shut: ShutLanes, certificates: Certificates | None
+) -> lanes.Lane | None:
+    """The lane that the server at this address offers. None: the way there is shut, which `shut` then knows."""
+    host = address.rpartition(":")[0].strip("[]")
+    opening = asyncio.ensure_future(
+        asyncio.to_thread(lanes.connect, host, offer, timeout_s=CONNECT_S, certificates=certificates)
+    )
+    try:
+        await asyncio.wait([opening])
+        return opening.result()
+    except OSError as error:
+        shut.add(address, offer.port, error)
+        return None
+    except asyncio.CancelledError:
+        opening.add_done_callback(_close)
+        raise
 
 
 def _close(opening: asyncio.Future[lanes.Lane]) -> None:

@@ -36,6 +36,7 @@ class Method(StrEnum):
     LOAD_MODEL = "Catalogue/LoadModel"
     PUBLISH = "Catalogue/Publish"
     ROLL_BACK = "Catalogue/RollBack"
+    BACKUP = "Admin/Backup"
 
 
 class PushMethod(StrEnum):

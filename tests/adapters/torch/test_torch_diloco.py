@@ -16,7 +16,7 @@ import torch
 import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import DiLoCo
-from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
+from paramserver.worker.errors import DeadlineExceeded, InvalidArgument, NotFound
 from paramserver.worker.tensors import Contributed
 from tests.adapters.torch.kit import loss_of, net_of, values
 from tests.process.small import SMALL
@@ -41,7 +41,8 @@ def inner_of(net: torch.nn.Module) -> torch.optim.Optimizer:
     return torch.optim.AdamW(net.parameters(), lr=1e-3)
 
 
-def together(*workers: Callable[[], None]) -> None:
+def together(*workers: Callable[[], None], ready: threading.Barrier | None = None) -> None:
+    """`ready`: where they wait for each other."""
     failed: list[BaseException] = []
 
     def run(worker: Callable[[], None]) -> None:
@@ -49,12 +50,14 @@ def together(*workers: Callable[[], None]) -> None:
             worker()
         except BaseException as error:
             failed.append(error)
+            if ready is not None:
+                ready.abort()
 
-    threads = [threading.Thread(target=run, args=(worker,)) for worker in workers]
+    threads = [threading.Thread(target=run, args=(worker,), daemon=True) for worker in workers]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(60)
+        thread.join()
     if failed:
         raise failed[0]
 
@@ -77,17 +80,17 @@ def trained(
             inner = inner_of(nets[rank])
             given = {"codec": "fp32", "min_workers": workers, "grace": 10.0, **options}
             if rank:
-                ready.wait(30)  # the first weights are those of rank 0
+                ready.wait()  # the first weights are those of rank 0
             with DiLoCo(nets[rank], inner, name=name, servers=cluster.endpoints, sync_every=H, **given) as diloco:
                 if not rank:
-                    ready.wait(30)
+                    ready.wait()
                 for step in range(steps):
                     local(nets[rank], inner, 100 * rank + step)
                 reached[rank] = diloco.round
 
         return run
 
-    together(*(work(rank) for rank in range(workers)))
+    together(*(work(rank) for rank in range(workers)), ready=ready)
     return [values(net) for net in nets], reached
 
 
@@ -128,6 +131,22 @@ def test_fragments_and_delay_end_at_shared_weights(cluster: Cluster, options: di
     assert rounds[0] >= 3
     start = values(net_of(seed=0))
     assert 0 < away(found[0], found[1]) < away(found[0], start) or away(found[0], found[1]) == 0
+
+
+@pytest.mark.parametrize(("begun", "asked"), [(1, 2), (2, 1), (2, 3)])
+def test_a_run_keeps_its_number_of_fragments(cluster: Cluster, begun: int, asked: int) -> None:
+    """Another one would begin new models beside those that are trained."""
+    net, name = net_of(), f"run{begun}{asked}"
+    options: dict[str, Any] = {"name": name, "servers": cluster.endpoints, "sync_every": H}
+    with paramserver.connect(cluster.endpoints) as client:
+        DiLoCo(net, inner_of(net), fragments=begun, **options).close()
+        before = client.models()
+        with pytest.raises(
+            InvalidArgument, match=f"fragments {asked}: the run '{name}' has {begun}.*fragments={begun}"
+        ):
+            DiLoCo(net, inner_of(net), fragments=asked, **options)
+        assert [one.name for one in client.models()] == [one.name for one in before]
+        DiLoCo(net, inner_of(net), fragments=begun, **options).close()
 
 
 @pytest.mark.parametrize("late", ["carry", "drop"])
@@ -248,6 +267,9 @@ class Rounds:
     def model(self, name: str, shapes: Any, *, initial: Any, **options: Any) -> Rounds:
         self.initial = initial
         return self
+
+    def describe(self, name: str) -> Any:
+        raise NotFound(f"no model {name!r}")
 
     def join(self) -> Any:
         return self.initial

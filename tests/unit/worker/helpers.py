@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.lab.patience import Patience
 from paramserver.wire.optimizers import sgd
 from paramserver.worker.client import Client, connect
 from paramserver.worker.model import Model
@@ -40,9 +41,9 @@ def gradients(step: int, rank: int = 0) -> dict[str, np.ndarray]:
 
 def until(condition: Callable[[], Any], timeout_s: float = 5.0) -> Any:
     """The first true value of `condition`."""
-    deadline = time.monotonic() + timeout_s
+    patience = Patience(timeout_s)
     while not (value := condition()):
-        assert time.monotonic() < deadline, "it never came true"
+        assert not patience.over, "it never came true"
         time.sleep(0.001)
     return value
 

@@ -12,8 +12,9 @@ import pytest
 
 from paramserver.errors import InvalidArgument, NonFinite, ProtocolError
 from paramserver.wire.spec import NonFinite as Policy
+from paramserver.worker.publish import contents
 from paramserver.worker.publish.contents import Contents, packed
-from paramserver.worker.publish.deltas import Delta
+from paramserver.worker.publish.deltas import Delta, delta_of
 
 
 def unpacked(tensors: dict[str, Any], dtype: str | None = None, policy: Policy = Policy.REJECT) -> Contents:
@@ -169,3 +170,28 @@ def test_a_description_that_does_not_fit_is_refused(description: Any) -> None:
         Contents(np.frombuffer(raw, np.uint8))
     with pytest.raises(ProtocolError):
         Contents(np.frombuffer(raw[:9], np.uint8))
+
+
+def test_versions_compared_on_two_threads_give_the_same_delta(monkeypatch: pytest.MonkeyPatch) -> None:
+    draw = np.random.default_rng(5)
+    sizes = ((0, 3001, np.int32), (1, 777, np.uint8), (2, 778, np.uint8), (3, 5001, np.int16), (4, 999, np.uint8))
+    weights = {f"{place}": draw.integers(0, 99, size, kind) for place, size, kind in sizes}
+    before = packed(weights, None, Policy.REJECT)
+    base = before.flat.copy()
+    changed = {name: array + (draw.random(array.size) < 0.1).astype(array.dtype) for name, array in weights.items()}
+    monkeypatch.setattr(contents, "BESIDE_FROM", 0)
+    made = packed(changed, None, Policy.REJECT, before)
+    whole = delta_of(base, made.flat)
+    assert made.delta is not None
+    assert whole is not None
+    assert made.delta[0].tobytes() == whole[0].tobytes()
+    assert made.named == packed(changed, None, Policy.REJECT).named
+
+
+def test_a_version_that_is_mostly_new_has_no_delta() -> None:
+    draw = np.random.default_rng(5)
+    before = packed({"w": draw.standard_normal(1 << 20, np.float32)}, None, Policy.REJECT)
+    weights = {"w": draw.standard_normal(1 << 20, np.float32)}
+    made = packed(weights, None, Policy.REJECT, before)
+    assert made.delta is None
+    assert made.named == packed(weights, None, Policy.REJECT).named

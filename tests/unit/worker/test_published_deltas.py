@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import struct
+
 import numpy as np
 import pytest
 
@@ -59,3 +61,8 @@ def test_what_is_no_delta_is_refused_and_changes_nothing() -> None:
     with pytest.raises(ProtocolError, match="other places"):
         Delta(raw).apply(np.zeros(3, np.float32))
     assert not base.any()
+
+
+def test_a_delta_that_ends_within_a_place_is_refused() -> None:
+    with pytest.raises(ProtocolError, match="ends within a place"):
+        Delta(np.frombuffer(struct.pack("<QQQ", 1, 0, 2) + bytes([1, 0, 255]), np.uint8))

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.errors import CheckpointError
+from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.wire.spec import NonFinite
 from paramserver.worker.publish import files
 from paramserver.worker.publish.contents import Contents, packed
@@ -59,3 +59,27 @@ def test_a_type_that_is_not_published_is_named_and_no_damage(tmp_path: Path) -> 
     with pytest.raises(CheckpointError, match="tensor 'scale' is of type 'F8_E8M0'; expected one of F64, ") as caught:
         read(tmp_path / "w.safetensors")
     assert "damaged" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("array", "cause"),
+    [
+        (np.array([{"a": 1}], object), "tensor 'odd' holds Python objects; expected numbers"),
+        (np.zeros(3, "V2"), "tensor 'odd' is of a type that .npz files cannot name, such as bfloat16; save it as"),
+    ],
+)
+def test_what_an_npz_file_holds_beside_numbers_is_named_and_no_damage(
+    tmp_path: Path, array: np.ndarray, cause: str
+) -> None:
+    """ml_dtypes' bfloat16 is two bytes without a name there."""
+    np.savez(tmp_path / "w.npz", w=np.zeros(3), odd=array)
+    with pytest.raises(CheckpointError, match=cause) as caught:
+        read(tmp_path / "w.npz")
+    assert "damaged" not in str(caught.value)
+
+
+@pytest.mark.parametrize("name", ["model", "model.safetensors"])
+def test_a_folder_is_called_one(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).mkdir()
+    with pytest.raises(InvalidArgument, match="is a folder; name a"):
+        read(tmp_path / name)

@@ -70,3 +70,16 @@ def test_who_writes_into_weights_gets_the_whole_next_time() -> None:
         held.whole(np.zeros_like(made.flat), made.size, made.named)
     held.whole(made.flat.copy(), made.size, made.named)
     assert held.taken(made.size)[0]["w"][2] == 2
+
+
+def test_memory_that_was_led_on_ahead_takes_the_next_version() -> None:
+    versions, held, first = held_first()
+    second = lead(versions, held, 2)
+    held.catch_up()
+    assert first["w"][2] == 0, "somebody still looks at it"
+    place = first.raw.ctypes.data
+    del first
+    held.catch_up()
+    third = lead(versions, held, 3)
+    assert third.raw.ctypes.data == place
+    assert (third["w"][2], third["w"][3], second["w"][3]) == (2, 3, 0)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import pytest
@@ -49,6 +49,7 @@ class Servers:
 
 
 class Puller:
+    problems: ClassVar[dict[int, str]] = {}
     takes_s = 0.0
 
     def __init__(self, *, model: Callable[[], Any], **_: object) -> None:
@@ -102,6 +103,21 @@ def test_following_reads_to_the_end_what_takes_longer_than_a_call(
 def test_the_first_steps_of_a_training_wait_for_any_version(connection: Any, client: Any) -> None:
     """`min_version=step - 4`."""
     assert Subscriber(client, "w").pull(min_version=-4).version == 2
+
+
+def test_following_begins_with_the_newest_unless_it_was_pulled(
+    connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Who loads what `pull` gave, and then follows, does not load the same again."""
+    assert next(Subscriber(client, "w").follow(timeout=30)).version == 2
+    reader = Subscriber(client, "w")
+    assert reader.pull().version == 2
+    with pytest.raises(DeadlineExceeded):
+        next(reader.follow(timeout=0.1))
+    monkeypatch.setitem(VERSIONS, 3, packed({"w": np.full(9, 3)}, None, NonFinite.REJECT))
+    assert next(reader.follow(timeout=30)).version == 3
+    assert reader.pull(version=1).version == 1
+    assert next(reader.follow(timeout=30)).version == 3
 
 
 def test_a_call_may_be_given_a_whole_day(connection: Any, client: Any) -> None:
@@ -178,15 +194,15 @@ def test_who_waits_for_a_long_step_looks_for_it_less_and_less(
     def sleep(seconds: float) -> None:
         now[0] += seconds
 
-    def pull(**_: object) -> None:
-        looked.append(now[0])
+    def pull(**_: object) -> Callable[[], None]:
+        return lambda: looked.append(now[0])
 
     monkeypatch.setattr(subscriber, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
     reader = Subscriber(client, "w")
     engine = SimpleNamespace(model=SimpleNamespace(generation=1))
-    reader._trained = SimpleNamespace(_engine=engine, pull=pull)  # type: ignore[assignment]
+    reader._trained = SimpleNamespace(_engine=engine, pull_later=pull)  # type: ignore[assignment]
     with pytest.raises(DeadlineExceeded):
-        reader._step(None, 0, (1, 5), 30.0)
+        reader._result(reader._step(None, 0, (1, 5), 30.0))
     assert looked[-1] == 30.0
     assert len(looked) < 60
     assert max(np.diff(looked[:4])) == pytest.approx(subscriber.LOOK_S)

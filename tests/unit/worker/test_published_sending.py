@@ -71,12 +71,13 @@ class Sending(Publishing):
         self._lease, self._model = lease, None  # type: ignore[assignment]
         self.sent: list[tuple[int, int, int]] = []
         self.ended = ended
+        self.went_back = 0
 
     async def _describe(self, _: object) -> Any:
-        return SimpleNamespace(published=self.kept)
+        return SimpleNamespace(published=self.kept, rollbacks=self.went_back)
 
     async def _send(
-        self, contents: Packed, version: int, published: tuple[PublishedVersion, ...], lease_epoch: int
+        self, contents: Packed, version: int, _: int, published: tuple[PublishedVersion, ...], lease_epoch: int
     ) -> tuple[PublishedVersion, ...]:
         if lease_epoch in self.ended:
             raise LeaseGone("it is over")
@@ -123,6 +124,21 @@ def test_a_lease_that_was_taken_again_says_nothing_of_what_others_published_mean
         await publishing._lease.reclaim(1)
         await publishing.value(3, 3)
         assert publishing.sent == [(1, 1, 0), (2, 3, 2)]
+
+    asyncio.run(story())
+
+
+def test_who_missed_a_rollback_is_refused_before_anything_is_sent() -> None:
+    """Its lease had ended with the rollback, and it has taken it again."""
+
+    async def story() -> None:
+        publishing = Sending(Lease(), set())
+        await publishing.value(1, 1)
+        publishing.went_back = 1
+        await publishing._lease.reclaim(1)
+        with pytest.raises(errors.FailedPrecondition, match=r"rolled back to version 1 .* call rollback\(to=1\)"):
+            await publishing.value(3, 3)
+        assert publishing.sent == [(1, 1, 0)]
 
     asyncio.run(story())
 

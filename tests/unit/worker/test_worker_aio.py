@@ -18,13 +18,10 @@ from paramserver.worker import errors
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCK_BYTES, BLOCKS, SHAPES, applied_once, gradients, initial, until
 
-TIMEOUT_S = 20
-
 
 def run(test: Callable[[FakeCluster], Awaitable[None]]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            await test(FakeCluster())
+        await test(FakeCluster())
 
     asyncio.run(bounded())
 

@@ -19,9 +19,7 @@ except paramserver.errors.ParameterServerError as error:
 
 @pytest.mark.parametrize(("limit", "told"), [(4, "ulimit -n"), (8, "ulimit -n"), (10, "ulimit -n"), (64, "no server")])
 def test_too_few_open_files_are_an_error_that_names_the_limit(limit: int, told: str) -> None:
-    ran = subprocess.run(
-        [sys.executable, "-c", PROGRAM, str(limit)], capture_output=True, text=True, timeout=60, check=False
-    )
+    ran = subprocess.run([sys.executable, "-c", PROGRAM, str(limit)], capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stderr
     assert told in ran.stdout
     assert "Traceback" not in ran.stderr

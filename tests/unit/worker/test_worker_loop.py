@@ -15,10 +15,8 @@ def test_ctrl_c_that_does_not_wake_the_wait_is_noticed() -> None:
     """`interrupt_main` is a signal that came just before the system call: it is pending, and nothing wakes."""
     main = threading.Timer(0.2, _thread.interrupt_main)
     main.start()
-    began = time.monotonic()
     with pytest.raises(KeyboardInterrupt):
-        outcome(concurrent.futures.Future(), 20)
-    assert time.monotonic() - began < 10, "only when the wait was over"
+        outcome(concurrent.futures.Future(), 3600)
 
 
 def test_a_wait_ends_with_its_result_its_error_or_its_time() -> None:

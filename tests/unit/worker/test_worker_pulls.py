@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import replace
@@ -13,12 +14,12 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import BlockFrame
+from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.wire.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
 from paramserver.worker.model import Model
-from paramserver.worker.pull import puller
+from paramserver.worker.pull import puller, replicas
 from paramserver.worker.pull.replicas import SILENCE_FIRST_S
 from paramserver.worker.transport.retry import RETRIES_AT_ONCE, RETRIES_PER_S
 from tests.unit.worker.fake import CLUSTER, FakeCluster, FakeNetwork
@@ -129,6 +130,29 @@ def refuse(reason: Reason, **more: Any) -> Callable[[list[BlockFrame]], Iterator
         yield
 
     return does
+
+
+class Waiting(FakeNetwork):
+    """Each pull is told to wait, and does so for longer than a server may be silent."""
+
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+        yield BlockFrame(block=0, step=0, version=0, status=BlockStatus.WAIT)
+        await asyncio.sleep(0.1)
+        async for frame in super().pull(address, request, timeout_s):
+            yield frame
+
+
+def test_a_pull_that_is_told_to_wait_asks_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replicas, "SILENCE_FIRST_S", 0.05)
+    monkeypatch.setattr(replicas, "SILENCE_MOST_S", 0.05)
+    monkeypatch.setattr(puller, "SILENCE_S", 0.05)
+    cluster = FakeCluster()
+    network: Any = partial(Waiting, cluster)
+    with connect(list(cluster.addresses.values()), network=network, timeout=60.0) as client:
+        model = large(client)
+        cluster.pulls.clear()
+        check(model, model.pull())
+        assert sum(served(cluster).values()) == 60, "nothing is asked for twice"
 
 
 def break_off(frames: list[BlockFrame]) -> Iterator[BlockFrame]:

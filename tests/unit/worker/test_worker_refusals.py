@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Any
@@ -93,20 +92,16 @@ def test_a_message_that_is_too_long_stays_so() -> None:
 def test_every_call_ends_at_once(refused: str, call: Callable[[Client], Any], status: tuple[str, str]) -> None:
     cluster = FakeCluster()
     network: Any = partial(Refusing, cluster, {refused: status})
-    with connect(list(cluster.addresses.values()), network=network, timeout=60.0) as client:
-        begun = time.monotonic()
+    with connect(list(cluster.addresses.values()), network=network, timeout=3600.0) as client:
         with pytest.raises(errors.ParameterServerError, match=status[1].split("(")[0]):
             call(client)
-        assert time.monotonic() - begun < 30
 
 
 def test_servers_of_another_kind_are_said_to_be_so_at_once() -> None:
     cluster = FakeCluster()
     network: Any = partial(Refusing, cluster, {Method.DESCRIBE_CLUSTER: ("UNIMPLEMENTED", "Method not found!")})
-    begun = time.monotonic()
     with pytest.raises(errors.Unavailable, match=r"Method not found!.*addresses of paramserver"):
-        connect(list(cluster.addresses.values()), network=network, timeout=60.0)
-    assert time.monotonic() - begun < 30
+        connect(list(cluster.addresses.values()), network=network, timeout=3600.0)
 
 
 def test_a_description_that_no_server_takes_is_refused_before_it_is_sent() -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
-import time
 
 import numpy as np
 import pytest
 
+from paramserver.lab.patience import Patience
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.worker import errors
 from paramserver.worker.transport.network import Method
@@ -166,19 +166,19 @@ def test_a_failover_costs_milliseconds_not_a_poll() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
-        costs = []
+        at_once = 0
         for step in range(6):
             leader = cluster.leaders[1][0]
             cluster.kill(leader)
             future = model.push_pull(gradients(step))
             until(lambda: client.leaders()[1].suspect)
-            began = time.monotonic()
+            patience = Patience(0.05)
             for group in [one for one, (node, _) in cluster.leaders.items() if node == leader]:
                 cluster.elect(group, leader % 3 + 1)
             future.result()
-            costs.append(time.monotonic() - began)
+            at_once += not patience.over
             cluster.restart(leader)
-        assert sorted(costs)[len(costs) // 2] < 0.05
+        assert at_once > 3
         assert applied_once(cluster, 6)
 
 

@@ -1,0 +1,88 @@
+"""A lane that a client keeps between pulls, with this test as the server at its other end."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from paramserver.wire import lanes
+from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.frames import BlockFrame, BlockStatus, block_header
+from paramserver.worker.transport.lanes import AHEAD, ShutLanes
+from paramserver.worker.transport.pull_lanes import PullLane, PullLanes
+
+ADDRESS, KEY = "127.0.0.1:1", b"k" * lanes.KEY_BYTES
+HEADER = block_header(BlockFrame(block=0, step=0, version=1, status=BlockStatus.APPLIED))
+
+
+@pytest.fixture
+def ends() -> Iterator[tuple[lanes.Lane, lanes.Lane]]:
+    """The client's and the server's."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        client = socket.create_connection(listening.getsockname())
+        with listening.accept()[0] as server:
+            yield lanes.Lane(client), lanes.Lane(server)
+
+
+class Call:
+    """Its first reply is the error, or its end."""
+
+    def __init__(self, error: BaseException | None = None) -> None:
+        self._error = error
+
+    async def read(self) -> bytes | None:
+        if self._error is not None:
+            raise self._error
+        return None
+
+    async def write(self, data: bytes) -> None: ...
+
+    def on_end(self, told: Callable[[], None]) -> None: ...
+
+    def cancel(self) -> None: ...
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError(), Refusal(Reason.NOT_READY, "the connection broke")])
+def test_blocks_of_a_pull_that_ended_before_its_first_reply_reach_no_other_pull(
+    ends: tuple[lanes.Lane, lanes.Lane], error: BaseException
+) -> None:
+    """The server had sent them on the lane meanwhile, and they passed for weights of the next model that was pulled."""
+    keys, calls = [], [Call(), Call(error), Call()]
+
+    def ask(_version: int, key: bytes) -> Call:
+        keys.append(key)
+        return calls.pop(0)
+
+    async def main() -> None:
+        kept = PullLanes(ShutLanes(), None)
+        kept._give(ADDRESS, PullLane(ends[0], KEY), well=True)
+        await anext(kept.frames(ADDRESS, ask), None)
+        with pytest.raises(type(error)):
+            await anext(kept.frames(ADDRESS, ask))
+        await anext(kept.frames(ADDRESS, ask), None)
+        await kept.close()
+
+    asyncio.run(main())
+    assert keys == [KEY, KEY, b""]
+
+
+@pytest.mark.timeout(10)
+def test_a_closed_lane_ends_its_threads_although_blocks_lie_in_its_socket(ends: tuple[lanes.Lane, lanes.Lane]) -> None:
+    async def main() -> set[threading.Thread]:
+        for _ in range(AHEAD + 5):
+            ends[1].send(HEADER, b"")
+        before = set(threading.enumerate())
+        lane = PullLane(ends[0], KEY)
+        started = {one for one in set(threading.enumerate()) - before if one.name.startswith("lane ")}
+        await lane.next()
+        lane.close()
+        return started
+
+    threads = asyncio.run(main())
+    assert len(threads) == 2
+    for thread in threads:
+        thread.join()

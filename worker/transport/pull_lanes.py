@@ -1,0 +1,207 @@
+"""Pulls whose blocks come on a lane (`paramserver.wire.lanes`) where the server offers one.
+
+Owns the lanes that a client has open between two pulls, for IDLE_S: whoever follows a model soon pulls again, and a new
+connection would begin slowly each time. Invariants: the lane says where a pull ends, and the gRPC call beside it
+how; a lane is used again only when all of its last pull has come; where the way is shut the pull is asked for again,
+over gRPC. Must not know: versions, which replica is asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from functools import partial
+
+from paramserver.wire import lanes
+from paramserver.wire.errors import Refusal
+from paramserver.wire.frames import BlockFrame, decode_block, join_block
+from paramserver.wire.tls import Certificates
+from paramserver.worker.transport.lanes import AHEAD, END_S, Call, ShutLanes, opened
+
+IDLE_S = 30.0
+REST_S = 1.0
+"""How long the end of a pull may be in coming after its last block."""
+
+
+class PullLane:
+    """Used on the event loop; each has two threads."""
+
+    def __init__(self, lane: lanes.Lane, key: bytes) -> None:
+        self.key = key
+        self.ended = False
+        self._closed = False
+        self.problem: Exception | None = None
+        self._frames: deque[BlockFrame | None] = deque()
+        """None: the end of a pull."""
+        self._changed = asyncio.Event()
+        self._ahead = threading.Semaphore(AHEAD)
+        """Frames that may come before those that are here were taken."""
+        self._loop = asyncio.get_running_loop()
+        self._threads = lanes.LaneThreads(lane, received=self._received, sent=_nothing, ended=self._ended)
+        self._threads.start()
+
+    async def next(self) -> BlockFrame | None:
+        """The next block of the pull; None: that was the last. Raises `LaneBroken`."""
+        while not self._frames:
+            if self.ended:
+                raise lanes.LaneBroken(str(self.problem or "it was closed"))
+            self._changed.clear()
+            await self._changed.wait()
+        self._ahead.release()
+        return self._frames.popleft()
+
+    def close(self) -> None:
+        self._closed = True
+        self._threads.close()
+        self._ahead.release()  # the thread may wait there
+
+    # --- on its threads
+
+    def _received(self, header: bytes, payload: memoryview) -> None:
+        frame = join_block(header, payload) if header else None
+        self._ahead.acquire()
+        if self._closed:  # frames that the kernel still has come all the same, and nobody takes them
+            raise lanes.LaneBroken("it was closed")
+        self._tell(partial(self._add, frame))
+
+    def _ended(self, problem: Exception | None) -> None:
+        self._tell(partial(self._end, problem))
+
+    def _tell(self, letter: Callable[[], None]) -> None:
+        with contextlib.suppress(RuntimeError):  # the client was closed
+            self._loop.call_soon_threadsafe(letter)
+
+    # --- on the event loop
+
+    def _add(self, frame: BlockFrame | None) -> None:
+        self._frames.append(frame)
+        self._changed.set()
+
+    def _end(self, problem: Exception | None) -> None:
+        self.ended, self.problem = True, problem
+        self._changed.set()
+
+
+class PullLanes:
+    """Of one client."""
+
+    def __init__(self, shut: ShutLanes, certificates: Certificates | None) -> None:
+        self._shut = shut
+        self._certificates = certificates
+        self._idle: dict[str, dict[PullLane, asyncio.TimerHandle]] = {}
+        """By server; each with when it is closed."""
+        self._resting: set[asyncio.Task[None]] = set()
+
+    async def frames(self, address: str, ask: Callable[[int, bytes], Call]) -> AsyncGenerator[BlockFrame, None]:
+        """The blocks of one pull. `ask`: begins it, given which lane this client speaks (0: none) and the key of one
+        that it has. Raises `Refusal`."""
+        lane = self._take(address)
+        call = ask(lanes.VERSION, lane.key if lane is not None else b"")
+        # The server may send blocks on the lane as soon as it has the key, whether or not its offer is ever read.
+        used, waited_for = True, False
+        try:
+            data = await call.read()
+            offer = lanes.decode_offer(data) if data is not None else None
+            if offer is not None:
+                if lane is None or lane.key != offer.key:
+                    unknown, lane = lane, None
+                    if unknown is not None:
+                        unknown.close()
+                    lane = await self._opened(address, offer)
+                if lane is None:
+                    call.cancel()
+                    call = ask(0, b"")
+                    data = await call.read()
+            if offer is None or lane is None:
+                used = False
+                while data is not None:
+                    yield decode_block(data)
+                    data = await call.read()
+                return
+            while (frame := await lane.next()) is not None:
+                waited_for = True
+                yield frame
+                waited_for = False
+            await call.read()
+            used = False
+        except lanes.LaneBroken as broken:
+            raise await _why(call, broken) from None
+        finally:
+            if lane is not None and waited_for:
+                # Whoever reads has all it wants, and does not wait for the end.
+                self._rest(address, lane, call)
+            else:
+                call.cancel()
+                if lane is not None:
+                    self._give(address, lane, well=not used)
+
+    async def _opened(self, address: str, offer: lanes.Offer) -> PullLane | None:
+        lane = await opened(address, offer, self._shut, self._certificates)
+        return None if lane is None else PullLane(lane, offer.key)
+
+    def _rest(self, address: str, lane: PullLane, call: Call) -> None:
+        async def wait_for_end() -> None:
+            well = False
+            try:
+                with contextlib.suppress(TimeoutError, lanes.LaneBroken, Refusal):
+                    async with asyncio.timeout(REST_S):
+                        well = await lane.next() is None and await call.read() is None
+            finally:
+                call.cancel()
+                self._give(address, lane, well=well)
+
+        task = asyncio.create_task(wait_for_end(), name="end of a pull")
+        self._resting.add(task)
+        task.add_done_callback(self._resting.discard)
+
+    # --- lanes that no pull uses
+
+    def _take(self, address: str) -> PullLane | None:
+        idle = self._idle.get(address, {})
+        while idle:
+            lane, end = idle.popitem()
+            end.cancel()
+            if not lane.ended:
+                return lane
+            lane.close()
+        return None
+
+    def _give(self, address: str, lane: PullLane, *, well: bool) -> None:
+        if not well or lane.ended:
+            lane.close()
+            return
+        end = asyncio.get_running_loop().call_later(IDLE_S, self._drop, address, lane)
+        self._idle.setdefault(address, {})[lane] = end
+
+    def _drop(self, address: str, lane: PullLane) -> None:
+        del self._idle[address][lane]
+        lane.close()
+
+    async def close(self) -> None:
+        resting = tuple(self._resting)
+        for task in resting:
+            task.cancel()
+        await asyncio.gather(*resting, return_exceptions=True)
+        for address in self._idle:
+            while (lane := self._take(address)) is not None:
+                lane.close()
+
+
+async def _why(call: Call, broken: lanes.LaneBroken) -> Refusal:
+    """The lane ended; the call says why."""
+    try:
+        async with asyncio.timeout(END_S):
+            while await call.read() is not None:
+                pass
+    except TimeoutError:
+        pass
+    except Refusal as refusal:
+        return refusal
+    return Refusal.from_detail("UNAVAILABLE", f"the connection broke: {broken}", None)
+
+
+def _nothing() -> None:
+    pass
