@@ -1,17 +1,17 @@
 """Makes a backup of a running cluster, and restores one into a new cluster.
 
-A cut is one version of each model, taken as a checkpoint is saved (R4 pinned-step): all of its blocks are of one step,
-and what was acknowledged before the backup was begun is in it. Models come one after the other, so each may be further
-than the one before. Invariants: tokens are read first and restored last, so that who may not is refused before anything
-is done; what is restored has the digests of what was saved, or the command fails; a model that is there and is not
-from this backup is never touched. Must not know: command lines, what lies in a folder (`backup_folder.py`).
+A backup is everything as it was at one moment (`cut.py`): each model with all blocks at one step, published versions,
+rates and tokens. Models are read one after the other, while the servers keep these versions. After an interruption only
+what has not changed since is taken over. Invariants: tokens are restored last; what is restored has the digests of what
+was saved, or the command fails; a model that is there and is not from this backup is never touched. Must not know:
+command lines, what lies in a folder (`backup_folder.py`).
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
@@ -25,12 +25,14 @@ from paramserver.admin.backup_folder import (
     BackupError,
     Manifest,
     Progress,
+    StoredFile,
     StoredMember,
     StoredModel,
     StoredRound,
     StoredVersion,
     Unfinished,
 )
+from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
 from paramserver.wire.checksum import block_digest
 from paramserver.wire.layout import FLOAT, Layout
@@ -38,7 +40,7 @@ from paramserver.wire.listing import listed
 from paramserver.wire.spec import Mode, NonFinite
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
-from paramserver.worker.checkpoint.save import Saved
+from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, RankTaken
@@ -51,8 +53,10 @@ T = TypeVar("T")
 LEADER_S = 30.0
 """How long a group may be without a leader before the command ends. An election takes less, also on busy machines."""
 POLL_S = 0.25
-IN_THE_WAY = re.compile("(is|are) being (saved|loaded)|is pinned no more")
+IN_THE_WAY = re.compile("(is|are) being (saved|loaded)")
 """Refusals that are over when somebody else is done, as group 0 words them."""
+CUTS_MAX = 5
+"""Cuts that may come to nothing, because a model was deleted or loaded meanwhile."""
 PATIENCE_S, RETRY_S = 60.0, 1.0
 """How long, and how often, a model is asked for that somebody else is saving or loading."""
 
@@ -88,14 +92,16 @@ def _led(admin: Admin) -> ClusterView:
 
 
 def _patiently(name: str, work: Callable[[], T], report: Report) -> T:
-    """The result. Somebody else may be saving or loading the model, or a command before this one was killed while it
-    did, and its lease has not ended."""
+    """The result. Somebody else may be saving, loading or deleting a model, or a command before this one was killed
+    while it did, and its lease has not ended."""
     until, told = time.monotonic() + PATIENCE_S, False
     while True:
         try:
             return work()
-        except FailedPrecondition as busy:
-            if time.monotonic() > until or not (isinstance(busy, RankTaken) or IN_THE_WAY.search(busy.cause)):
+        except (FailedPrecondition, NotFound) as busy:
+            if time.monotonic() > until or not (
+                isinstance(busy, RankTaken | NotFound) or IN_THE_WAY.search(busy.cause)
+            ):
                 raise
             if not told:
                 report.line(f"{name} has to wait: {busy.cause}")
@@ -109,57 +115,56 @@ def _patiently(name: str, work: Callable[[], T], report: Report) -> T:
 def create(client: Client, admin: Admin, to: Unfinished, *, timeout_s: float, report: Report) -> Manifest:
     """Finish the backup in the folder. `timeout_s`: for each model, and each published version. Raises BackupError,
     AdminError, ParameterServerError; what is done by then stays, and the next call goes on behind it."""
-    tokens = admin.stored_tokens()
-    to.begin(client.cluster, [one.node_uuid for one in _led(admin).nodes])
-    trained, published = _found(client, report)
+    view = _led(admin)
+    for _ in range(CUTS_MAX):
+        with _patiently("the backup", lambda: Cut(client), report) as cut:
+            to.begin(client.cluster, [one.node_uuid for one in view.nodes])
+            try:
+                return _write(client, to, cut, timeout_s, report)
+            except (NotFound, Gone, FailedPrecondition) as error:
+                # A model was deleted or loaded, or this process stood still for longer than its leases.
+                report.line(f"begins anew, with what has changed since: {error.cause}")
+    raise BackupError(f"models came and went during each of {CUTS_MAX} attempts", GO_ON)
+
+
+def _write(client: Client, to: Unfinished, cut: Cut, timeout_s: float, report: Report) -> Manifest:
+    now = {(one.model, one.generation, cut.step(one), needed_rates(one.rates, cut.step(one))) for one in cut.trained}
+    # Whole ones before the newest, too. Others are differences, kept for readers: each would take the size of a whole.
+    wanted = {
+        model.spec.name: [one for one in model.published if one.weights or cut.holds(one)] for model in cut.published
+    }
+    digests = {one.digest.hex() for versions in wanted.values() for one in versions}
     there = to.manifest
-    to.put(
-        replace(
-            there,
-            tokens=tokens,
-            models=tuple(one for one in there.models if one.model in {model.model for model in trained}),
-            published=tuple(one for one in there.published if one.name in {model.spec.name for model in published}),
-        )
+    kept = replace(
+        there,
+        tokens=cut.tokens,
+        models=tuple(one for one in there.models if (one.model, one.generation, one.step, one.rates) in now),
+        published=tuple(one for one in there.published if one.digest in digests),
     )
-    if to.manifest.files:
-        done = len(to.manifest.files)
-        report.line(f"goes on with the backup that was begun at {there.begun}; files that are there: {done}")
-    _check_room(to, trained, published)
-    for model in trained:
+    to.put(kept)
+    if there.files:
+        done = len(kept.files)
+        report.line(f"goes on with the backup that was begun at {there.begun}; files that are as they were: {done}")
+    for name in cut.without:
+        report.line(f"{name}: left out, for it has no values yet")
+    _check_room(to, cut, wanted)
+    # Published versions first: the servers keep them for readers, too, and get rid of them sooner.
+    files = {one.digest: one.stored for one in kept.published}
+    found: list[StoredVersion] = []
+    for model in cut.published:
+        found += _versions(client, to, cut, model, wanted[model.spec.name], files, timeout_s, report)
+        to.put(replace(to.manifest, published=tuple(dict.fromkeys((*found, *kept.published)))))
+    to.put(replace(to.manifest, published=tuple(found)))
+    for model in cut.trained:
         if all(one.model != model.model for one in to.manifest.models):
-            saved = _save(client, to, model, timeout_s, report)
-            if saved is not None:
-                to.put(replace(to.manifest, models=(*to.manifest.models, saved)))
-    for model in published:
-        name = model.spec.name
-        versions = tuple(_versions(client, to, name, timeout_s, report))
-        others = tuple(one for one in to.manifest.published if one.name != name)
-        to.put(replace(to.manifest, published=(*others, *versions)))
+            to.put(replace(to.manifest, models=(*to.manifest.models, _save(client, to, cut, model, timeout_s, report))))
     return to.finish()
 
 
-def _found(client: Client, report: Report) -> tuple[list[Description], list[Description]]:
-    """Models that are trained, and names under which weights are published."""
-    trained, published = [], []
-    for summary in client.models():
-        try:
-            model = client.describe(summary.name)
-        except NotFound:
-            continue
-        if model.spec.mode is Mode.PUBLISHED:
-            # The weights of each version are a model, too, and come with the name that they belong to.
-            published += [model] if model.published else []
-        elif model.open:
-            trained.append(model)
-        else:
-            report.line(f"{summary.name}: left out, for it has no values yet")
-    return trained, published
-
-
-def _check_room(to: Unfinished, trained: Sequence[Description], published: Sequence[Description]) -> None:
+def _check_room(to: Unfinished, cut: Cut, wanted: Mapping[str, Sequence[PublishedVersion]]) -> None:
     there = {one.model for one in to.manifest.models}
-    needed = sum(_size(model) for model in trained if model.model not in there)
-    versions = {_weights(one): one.size for model in published for one in _wanted(model)}
+    needed = sum(_size(model) for model in cut.trained if model.model not in there)
+    versions = {_weights(one): one.size for of_name in wanted.values() for one in of_name}
     needed += sum(versions[file] for file in versions.keys() - {one.stored.file for one in to.manifest.published})
     free = to.free_bytes()
     if needed > free:
@@ -170,31 +175,20 @@ def _size(model: Description) -> int:
     return Layout(model.spec).elements * FLOAT.itemsize * (1 + len(model.spec.optimizer.slots))
 
 
-def _save(client: Client, to: Unfinished, model: Description, timeout_s: float, report: Report) -> StoredModel | None:
-    """None: it was deleted meanwhile."""
-    name = model.spec.name
-    while True:
-        file = f"model-{model.model}.npz"
-
-        def save(file: str = file) -> Saved:
-            with report.progress(name) as progress:
-                return client.save(name, to.folder / file, timeout=timeout_s, progress=progress)
-
-        try:
-            saved = _patiently(name, save, report)
-            rounds = client.rounds(name) if model.spec.mode is Mode.ROUNDS else []
-            now = client.describe(name)
-        except NotFound:
-            report.line(f"{name}: left out, for it was deleted meanwhile")
-            return None
-        except CheckpointError as error:
-            raise BackupError(error.cause, GO_ON) from None
-        if now.model == model.model:
-            break
-        model = now  # a checkpoint was loaded over it meanwhile, and nobody knows which of the two was saved
+def _save(
+    client: Client, to: Unfinished, cut: Cut, model: Description, timeout_s: float, report: Report
+) -> StoredModel:
+    name, file = model.spec.name, f"model-{model.model}.npz"
+    rounds = client.rounds(name) if model.spec.mode is Mode.ROUNDS else []
+    try:
+        with report.progress(name) as progress:
+            saved = cut.save(model, to.folder / file, timeout_s, progress)
+    except CheckpointError as error:
+        raise BackupError(error.cause, GO_ON) from None
     stored = to.stored(file)
     report.line(f"{name}: version {saved.step}, {stored.size} bytes")
-    return StoredModel(name, model.model, model.generation, saved.step, stored, _rounds(rounds, saved.step))
+    rates = needed_rates(model.rates, saved.step)
+    return StoredModel(name, model.model, model.generation, saved.step, stored, _rounds(rounds, saved.step), rates)
 
 
 def _rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
@@ -212,38 +206,38 @@ def _rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
     )
 
 
-def _versions(client: Client, to: Unfinished, name: str, timeout_s: float, report: Report) -> Sequence[StoredVersion]:
-    """Oldest first. Older ones may go while they are read; the newest is in it."""
-    subscriber = Subscriber(client, name)
-    subscriber._core.joins = False  # parts are published under names of their own, and saved with these
-    there = {one.stored.file: one.stored for one in to.manifest.published}
-    while True:
-        try:
-            wanted = _wanted(client.describe(name))
-        except NotFound:
-            return ()
-        found: list[StoredVersion] = []
-        for one in reversed(wanted):
-            file = _weights(one)
-            if file not in there:
-                try:
-                    with report.progress(f"{name} version {one.version}"):
-                        weights = subscriber.pull(version=one.version, timeout=timeout_s)
-                except Gone:
-                    if found:
-                        continue
-                    break
-                there[file] = to.write(file, weights.safetensors)
-                report.line(f"{name}: published version {one.version}, {there[file].size} bytes")
-            found.insert(0, StoredVersion(name, one.epoch, one.version, one.digest.hex(), there[file]))
-        if found or not wanted:
-            return found
-
-
-def _wanted(model: Description) -> list[PublishedVersion]:
-    """The newest version, and those before that the servers hold as a whole. Others are differences, kept for readers:
-    each would take the size of the whole here."""
-    return [one for one in model.published[:-1] if one.weights] + list(model.published[-1:])
+def _versions(
+    client: Client,
+    to: Unfinished,
+    cut: Cut,
+    model: Description,
+    wanted: Sequence[PublishedVersion],
+    files: dict[str, StoredFile],
+    timeout_s: float,
+    report: Report,
+) -> list[StoredVersion]:
+    """Oldest first. Older ones may go while they are read, unless the cut needs them. `files`: by digest."""
+    name = model.spec.name
+    reader = Subscriber(client, name)
+    found: list[StoredVersion] = []
+    for one in reversed(wanted):
+        digest = one.digest.hex()
+        if digest not in files:
+            try:
+                with report.progress(f"{name} version {one.version}"):
+                    # Of parts it is their list: they have names of their own, and are saved with these.
+                    reading = reader._start(reader._core.exactly(one.version, one.digest), timeout_s)
+                    weights = client._calls.result(reading)
+            except (Gone, NotFound):
+                if cut.holds(one):
+                    raise
+                continue
+            files[digest] = to.write(_weights(one), weights.safetensors)
+            report.line(f"{name}: published version {one.version}, {files[digest].size} bytes")
+        found.insert(0, StoredVersion(name, one.epoch, one.version, digest, files[digest]))
+    for one in wanted:
+        cut.release(one)
+    return found
 
 
 def _weights(version: PublishedVersion) -> str:

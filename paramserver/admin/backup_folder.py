@@ -20,11 +20,12 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, field, fields, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.wire.block_runs import Runs
 from paramserver.wire.listing import listed
 
@@ -93,7 +94,7 @@ class StoredRound:
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """`model`: its id in the cluster that it is of. `rounds`: the latest."""
+    """`model`: its id in the cluster that it is of. `rounds`: the latest. `rates`: as in its file."""
 
     name: str
     model: int
@@ -101,6 +102,7 @@ class StoredModel:
     step: int
     stored: StoredFile
     rounds: tuple[StoredRound, ...] = ()
+    rates: tuple[tuple[int, float], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,10 @@
 """Makes a CA, and certificates for the nodes and clients of a cluster.
 
-Owns what is in them: nodes may serve and connect, clients only connect. Invariants: a file with a key can be read by
-its owner alone; what a running process reads is replaced whole, and a certificate that is made again keeps its key, so
-that the two always fit. Must not know: who uses them.
+Owns what is in them: nodes may serve and connect, clients only connect. A new CA has a bridge from the one before, a
+certificate of its key that the old CA signed. It goes with each new certificate, so that machines with the old `ca.crt`
+accept that, and those with the new one, which has both CAs, the old certificates: files can be replaced in any order.
+Invariants: a file with a key can be read by its owner alone; what a running process reads is replaced whole, and a
+certificate that is made again keeps its key, so that the two always fit. Must not know: who uses them.
 """
 
 from __future__ import annotations
@@ -15,27 +17,39 @@ from pathlib import Path
 from typing import TypeAlias
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 CA_DAYS = 3650
+CA_NAME = "paramserver CA"
 CLIENT = "client"
+BRIDGE = "ca.bridge.crt"
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """Stand in the certificate of every node, for commands on its own machine."""
 EARLY = timedelta(hours=1)
 """Clocks of other machines may be behind."""
+LAST_YEAR = timedelta(days=365)
+"""Of a CA: a new one is due."""
 
 Valid: TypeAlias = tuple[datetime, int]
 """Since when, and for how many days."""
 
 
 def create(
-    folder: Path, hosts: Sequence[str], *, days: int, also: Sequence[str] = (), now: datetime | None = None
+    folder: Path,
+    hosts: Sequence[str],
+    *,
+    days: int,
+    also: Sequence[str] = (),
+    new_ca: bool = False,
+    drop_old_ca: bool = False,
+    now: datetime | None = None,
 ) -> list[Path]:
     """`ca`, one pair of files for each host, and `client`. `also`: names that stand for any of the hosts. Where there
-    is a CA it is used again. Returns the certificates. Raises `ValueError` if a CA or a key that is there cannot be
-    used."""
+    is a CA it is used again, unless a new one is wanted; `drop_old_ca`: the ones before are trusted no more. Returns
+    the certificates. Raises `ValueError` if a CA or a key that is there cannot be used."""
     now = now or datetime.now(UTC)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     root = folder / "ca.crt"
@@ -43,8 +57,14 @@ def create(
         raise ValueError("ca.crt is there without its ca.key")  # another key would sign what nobody trusts
     authority = _key(folder / "ca.key")
     if not root.exists():
-        _write(root, _root(authority, now).public_bytes(serialization.Encoding.PEM))
+        _write(root, _pem(_root(authority, now)))
     issuer = _issuer(root, authority)
+    if new_ca:
+        authority, issuer = _replaced(folder, authority, issuer, now)
+    if drop_old_ca:
+        _write(root, _pem(issuer))
+        (folder / BRIDGE).unlink(missing_ok=True)
+    bridge = (folder / BRIDGE).read_bytes() if (folder / BRIDGE).exists() else b""
     made = [root]
     for name in (*hosts, CLIENT):
         own = _key(folder / f"{name}.key")
@@ -55,13 +75,67 @@ def create(
             names = dict.fromkeys((name, *also, *LOOPBACK))
         certificate = _signed(name, own, issuer, authority, (now, days), usages, [_named(each) for each in names])
         made.append(folder / f"{name}.crt")
-        _write(made[-1], certificate.public_bytes(serialization.Encoding.PEM))
+        _write(made[-1], _pem(certificate) + bridge)
     return made
 
 
+def ends(folder: Path) -> datetime:
+    """When the CA in that folder does."""
+    return _issuer(folder / "ca.crt", _key(folder / "ca.key")).not_valid_after_utc
+
+
+def near(end: datetime) -> bool:
+    """Whether a CA that ends then should be replaced."""
+    return end - datetime.now(UTC) < LAST_YEAR
+
+
+def left_out(folder: Path) -> list[str]:
+    """Hosts whose certificates there are not of the newest CA. Nobody accepts them once the one before is dropped."""
+    issuer = _issuer(folder / "ca.crt", _key(folder / "ca.key"))
+    found = []
+    for path in sorted(folder.glob("*.crt")):
+        if path.name not in ("ca.crt", BRIDGE):
+            try:
+                _certificates(path)[0].verify_directly_issued_by(issuer)
+            except InvalidSignature:
+                found.append(path.stem)
+            except ValueError:
+                continue  # not made here
+    return found
+
+
+def _replaced(
+    folder: Path, before: ec.EllipticCurvePrivateKey, old: x509.Certificate, now: datetime
+) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    """Another CA in place of `old`, which stays trusted, as do those before it. The key comes last: broken off before,
+    the old one goes on."""
+    beside = folder / "ca.key.next"
+    key = _key(beside)
+    root = _root(key, now)
+    # Both CAs have one name: so the bridge counts as no step of its own, of which the old one allows none.
+    # Whose key signed it tells it from one that signed itself.
+    signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(before.public_key())
+    valid = now, max(1, (old.not_valid_after_utc - now).days)
+    bridge = _authority(key, old.subject, valid).add_extension(signer, critical=False).sign(before, hashes.SHA256())
+    # Machines may have files of any CA since one was dropped last, so there is a way from each to the newest.
+    for path, first in ((folder / BRIDGE, bridge), (folder / "ca.crt", root)):
+        others = [one for one in _certificates(path) if one.public_key() != key.public_key()]
+        _write(path, b"".join(map(_pem, (first, *others))))
+    beside.replace(folder / "ca.key")
+    return key, root
+
+
+def _pem(certificate: x509.Certificate) -> bytes:
+    return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def _certificates(path: Path) -> list[x509.Certificate]:
+    return x509.load_pem_x509_certificates(path.read_bytes()) if path.exists() else []
+
+
 def _issuer(root: Path, authority: ec.EllipticCurvePrivateKey) -> x509.Certificate:
-    """That of `authority`: while the CA is changed there are two in the file."""
-    for one in x509.load_pem_x509_certificates(root.read_bytes()):
+    """That of `authority`: while the CA is changed there are others in the file."""
+    for one in _certificates(root):
         if one.public_key() == authority.public_key():
             return one
     raise ValueError("ca.key is not the key of ca.crt")
@@ -108,12 +182,14 @@ def _builder(name: str, key: ec.EllipticCurvePrivateKey, issuer: x509.Name, vali
 
 
 def _root(key: ec.EllipticCurvePrivateKey, now: datetime) -> x509.Certificate:
-    name = "paramserver CA"
+    return _authority(key, _subject(CA_NAME), (now, CA_DAYS)).sign(key, hashes.SHA256())
+
+
+def _authority(key: ec.EllipticCurvePrivateKey, issuer: x509.Name, valid: Valid) -> x509.CertificateBuilder:
     return (
-        _builder(name, key, _subject(name), (now, CA_DAYS))
+        _builder(CA_NAME, key, issuer, valid)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
-        .sign(key, hashes.SHA256())
     )
 
 

@@ -8,9 +8,10 @@ answer adds nothing. Must not know: how it is shown.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import fields
 
 from paramserver.admin.status import Answer, GroupSnapshot, LoadSnapshot, leaders, reached
+from paramserver.consensus.core.dataclass import dataclass
 
 CATALOGUE_GROUP = 0
 

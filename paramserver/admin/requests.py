@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from hashlib import sha256
 from typing import Any
 
@@ -18,6 +18,7 @@ import grpc
 
 from paramserver.admin.backup_folder import StoredRound, StoredToken
 from paramserver.admin.status import ROLES, cause_of, cluster_of, open_channel, refusal_of
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.block_runs import blocks_in, runs_of
@@ -203,13 +204,6 @@ class Admin:
 
     def tokens(self) -> Tokens:
         return _tokens(self._ask("Tokens", pb.TokensRequest()))
-
-    def stored_tokens(self) -> tuple[StoredToken, ...]:
-        """With the hashes that servers keep of them, for a backup."""
-        answer = self._ask("Backup", pb.BackupRequest())
-        return tuple(
-            StoredToken(one.token, one.digest.hex(), one.role, one.models, one.ends_s) for one in answer.tokens
-        )
 
     def restore_tokens(self, tokens: Sequence[StoredToken], *, check_only: bool = False) -> tuple[int, ...]:
         """Into a cluster that has no others. Returns nodes that do not know them yet."""

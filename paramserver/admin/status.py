@@ -9,13 +9,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import field, fields, replace
 from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
 from paramserver.wire import channels, tls, tls_problems
 from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal

@@ -7,9 +7,9 @@ latest configuration names; a joint configuration needs a majority in both its h
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, leader_of, reached
+from paramserver.consensus.core.dataclass import dataclass
 
 ENTERING = ("voter", "incoming")
 LEAVING = ("voter", "outgoing")

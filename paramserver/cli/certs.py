@@ -6,6 +6,7 @@ Owns how they are asked for. Must not import anything heavy before `run`.
 from __future__ import annotations
 
 import re
+import sys
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -15,7 +16,11 @@ from paramserver.cli.text import escape
 
 DESCRIPTION = """\
 Make a CA, a certificate for each node, and one for clients. In a folder that has a CA already, make the certificates
-again, valid from now; servers take up changed files within seconds."""
+again, valid from now; servers take up changed files within seconds.
+
+Before the CA ends, --new-ca makes another one, and all certificates again. Copy the new files over the old ones,
+machine by machine and in any order: old and new ones accept each other. When all have them, --drop-old-ca ends the
+trust in the old CA: copy the files once more."""
 EPILOG = """\
 example:
   paramserver certs create certs --hosts ps-1,ps-2,ps-3
@@ -26,7 +31,7 @@ _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*")
 NAME_CHARACTERS_MAX = 240
 """A file is called like the host."""
-TAKEN = ("ca", "client")
+TAKEN = ("ca", "client", "ca.bridge")
 
 
 def hosts(text: str) -> tuple[str, ...]:
@@ -51,6 +56,8 @@ FLAGS = (
     Flag("--hosts", "the nodes' hosts as in --members, without ports", hosts, metavar="HOST,...", required=True),
     Flag("--also", "names that stand for all of them, such as a load balancer's [none]", hosts, metavar="HOST,..."),
     Flag("--days", "how long certificates are valid; the CA is for ten years", flags.integer(1, 3650), 365, "DAYS"),
+    Flag("--new-ca", "replace the CA; those before stay trusted"),
+    Flag("--drop-old-ca", "trust only the newest CA, once every machine has files of it"),
 )
 
 
@@ -59,7 +66,16 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.admin import certificates
 
     try:
-        made = certificates.create(Path(values["DIR"]), values["hosts"], days=values["days"], also=values["also"] or ())
+        made = certificates.create(
+            Path(values["DIR"]),
+            values["hosts"],
+            days=values["days"],
+            also=values["also"] or (),
+            new_ca=values["new_ca"],
+            drop_old_ca=values["drop_old_ca"],
+        )
+        end = certificates.ends(Path(values["DIR"]))
+        left_out = certificates.left_out(Path(values["DIR"]))
     except ValueError as error:
         raise codes.CommandError(
             f"{values['DIR']} holds a CA or a key that cannot be used: {error}",
@@ -67,5 +83,12 @@ def run(values: flags.Values, problems: list[str]) -> int:
         ) from None
     for path in made:
         print(path)
+    if left_out:
+        names = ",".join(map(escape, left_out))
+        text = f"! of an old CA, which ends with --drop-old-ca: {names}. Name them in --hosts, too, or remove the files"
+        print(text, file=sys.stderr)
+    if certificates.near(end):
+        text = f"! the CA ends at {end:%Y-%m-%d}, and its certificates with it: make a new one with --new-ca"
+        print(text, file=sys.stderr)
     print("keep ca.key where no server can read it: whoever has it is every node", flush=True)
     return codes.OK

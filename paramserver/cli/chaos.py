@@ -153,7 +153,7 @@ RUN = Verb(
     "  paramserver chaos run --kinds kill_leader,pause_leader --repetitions 10 --seed 7 --out results\n\n"
     "exit code 1: an update lost or doubled, a stale read, other bits, a hang, or a fault that proves nothing\n",
     (
-        Flag("--suite", "a built-in plan: slice (45 s), quick (three minutes) or full (more than 500 faults)",
+        Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes) or full (more than 500 faults)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
         PLAN, KINDS, REPETITIONS, SEED, OUT, KEEP, JSON,
     ),

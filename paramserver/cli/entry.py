@@ -14,8 +14,7 @@ import io
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError, UsageProblems
@@ -28,8 +27,7 @@ OF_PATHS = (
 """Errors of the system that are due to a path that the user named, and not to a defect."""
 
 
-@dataclass(frozen=True, slots=True)
-class Command:
+class Command(NamedTuple):
     """`paramserver NAME`. A name may have two words. `module` is imported only when the command is called;
     "module:VALUE" names one of several subcommands in a module."""
 

@@ -8,12 +8,10 @@ form. Nothing is started before the list is empty (bad input: bad configuration)
 from __future__ import annotations
 
 import argparse
-import difflib
 import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from paramserver.cli.codes import UsageProblems
 from paramserver.cli.text import escape
@@ -25,8 +23,7 @@ SWITCH = {"true": True, "false": False, "1": True, "0": False}
 """Values of a flag without one, where it is set elsewhere than on the command line."""
 
 
-@dataclass(frozen=True, slots=True)
-class Flag:
+class Flag(NamedTuple):
     """`convert` takes the text and raises ValueError with the expected form. `help` is shown with the default. A name
     without dashes stands for a word of its own, in the order of the flags."""
 
@@ -47,8 +44,7 @@ class Flag:
         return self.name.removeprefix("--").replace("-", "_")
 
 
-@dataclass(frozen=True, slots=True)
-class Told:
+class Told(NamedTuple):
     """A flag's value from elsewhere than the command line. `name`: what it is called there; `source`: where, as the end
     of that name."""
 
@@ -164,6 +160,8 @@ def raise_problems(problems: list[str], command: str) -> None:
 
 
 def did_you_mean(word: str, known: Sequence[str]) -> str:
+    import difflib  # which a command line without a mistake does not need
+
     near = difflib.get_close_matches(word, known, n=1, cutoff=0.6)
     return f"; did you mean {near[0]}?" if near else ""
 

@@ -60,12 +60,16 @@ def connected(values: flags.Values, timeout_s: float | None = None) -> Iterator[
 
 
 def say_if_missing(client: Client, name: str) -> None:
-    """For commands that wait for what they read: a name that was mistyped never comes."""
+    """For commands that wait for what they read: a name that was mistyped never comes, and one whose first version was
+    refused may not."""
+    from paramserver.wire.spec import Mode
     from paramserver.worker.errors import DeadlineExceeded, NotFound, Unavailable
 
     try:
         with contextlib.suppress(DeadlineExceeded, Unavailable):  # they are waited for, too
-            client.describe(name)
+            described = client.describe(name)
+            if described.spec.mode is Mode.PUBLISHED and not described.published:
+                print(f"paramserver: {escape(name)} has no version yet; waiting for one", file=sys.stderr, flush=True)
     except NotFound:
         print(f"paramserver: there is no {escape(name)} yet; waiting for it", file=sys.stderr, flush=True)
 
@@ -103,6 +107,7 @@ def _show(values: flags.Values) -> int:
             "optimizer_parameters": optimizer_fields(str(spec.optimizer)), "ranks": spec.ranks,
             "reduction": spec.reduction.name, "non_finite": spec.non_finite.name, "block_bytes": spec.block_bytes,
             "log_codec": spec.log_codec.name, "mode": spec.mode.name, "min_workers": spec.min_workers,
+            "grace_ms": spec.grace_ms,
             "learning_rates": [list(one) for one in model.rates],
             "shards": [asdict(shard) for shard in model.shards],
             "ranks_held": [one.rank for one in model.ranks if one.held],
@@ -114,10 +119,15 @@ def _show(values: flags.Values) -> int:
     ranks = f"{spec.ranks} ranks"
     if spec.mode is not Mode.FIXED:
         ranks = f"those of up to {spec.ranks} ranks that are held, at least {spec.min_workers}"
+    waits = []
+    if spec.mode is Mode.ROUNDS:
+        ready = f"{spec.min_workers} worker{'s are' if spec.min_workers > 1 else ' is'} ready"
+        waits = [f"rounds: once {ready}, the others have {spec.grace_ms / 1000:g} s"]
     lines = [
         f"model {escape(spec.name)}: id {model.model}, generation {model.generation}, {state}",
         f"{spec.parameters} parameters in {len(spec.tensors)} tensors, blocks of {spec.block_bytes} bytes",
         f"optimizer {spec.optimizer}, {spec.reduction.name} over {ranks}, held: {held}",
+        *waits,
         f"non-finite gradients: {spec.non_finite.name}; sums logged in {spec.log_codec.name}",
         *(f"learning rate {rate:g} from step {step}" for step, rate in sorted(dict(model.rates).items())),
         "",

@@ -101,6 +101,13 @@ FLAGS = (
     ),
     Flag("--lease-ms", "how long a silent worker keeps its rank [10000]", flags.integer(1, _MS), metavar="MS"),
     Flag(
+        "--token-trust-ms",
+        "how long access tokens are honoured without word from group 0's leader, which may have revoked them; 0: for "
+        "ever [300000]",
+        flags.integer(0, _MS),
+        metavar="MS",
+    ),
+    Flag(
         "--durability",
         "when updates are acknowledged: fsync, once a majority has them on disk; replicated, once a majority has "
         "written them: lost when a majority of machines stops at once; the same on all nodes [fsync]",
@@ -135,10 +142,16 @@ FLAGS = (
         flags.integer(1, _BYTES),
         metavar="BYTES",
     ),
-    Flag("--streams-max", "push streams [256]", flags.integer(1, _BYTES), metavar="N"),
-    Flag("--pulls-max", "pulls at a time [1024]", flags.integer(1, _BYTES), metavar="N"),
-    Flag("--calls-max", "calls and streams of clients at a time [4096]", flags.integer(1, _BYTES), metavar="N"),
-    Flag("--connections-max", "connections of clients at a time [1024]", flags.integer(1, _BYTES), metavar="N"),
+    Flag("--streams-max", "push streams [384]", flags.integer(1, _BYTES), metavar="N"),
+    Flag("--pulls-max", "pulls at a time [1536]", flags.integer(1, _BYTES), metavar="N"),
+    Flag("--calls-max", "calls and streams of clients at a time [6144]", flags.integer(1, _BYTES), metavar="N"),
+    Flag("--connections-max", "connections of clients at a time [1536]", flags.integer(1, _BYTES), metavar="N"),
+    Flag(
+        "--identity-percent",
+        "how much of these four one token may take, or without tokens one certificate or host [67]",
+        flags.integer(1, 100),
+        metavar="PERCENT",
+    ),
     Flag("--pulls-bytes-max", "blocks being written to pulls [256 MiB]", flags.integer(1, _BYTES), metavar="BYTES"),
     Flag(
         "--replies-bytes-max",
@@ -172,6 +185,9 @@ def elsewhere(parsed: argparse.Namespace) -> tuple[dict[str, Told], list[str]]:
 
 def run(values: flags.Values, problems: list[str]) -> int:
     blas.one_thread()
+    from paramserver.wire.allocator import collect_seldom
+
+    collect_seldom()  # before the imports: they make so many objects that lasting ones were walked again and again
     from paramserver.server.config import NodeConfig
     from paramserver.wire.tls import BadCertificates, from_environment
 

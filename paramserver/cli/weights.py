@@ -6,6 +6,7 @@ written to files.
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +20,7 @@ from paramserver.cli.text import escape, listing
 
 if TYPE_CHECKING:
     from paramserver.worker.client import Client
+    from paramserver.worker.cluster.catalogue import Description, PublishedVersion
     from paramserver.worker.publish.subscriber import Weights
 
 SOME = "--servers 127.0.0.1:7101"
@@ -46,16 +48,25 @@ ANSWERS = Flag("--timeout", "seconds to wait for the servers", flags.number(0.1,
 
 def _list(values: flags.Values) -> int:
     from paramserver.wire.spec import Mode
-    from paramserver.wire.versions import rests_on
+    from paramserver.wire.versions import part_name, rests_on
+    from paramserver.worker.publish.parts import size_of
 
     with connected(values) as client:
         # A published model has one element; the weights are in models of their own.
         small = [client.describe(one.name) for one in client.models() if one.parameters == 1]
-    found = [model for model in small if model.spec.mode is Mode.PUBLISHED and "@" not in model.spec.name]
+    published = {model.spec.name: model for model in small if model.spec.mode is Mode.PUBLISHED}
+    found = [model for name, model in published.items() if "@" not in name]
+
+    def size(model: Description, one: PublishedVersion) -> int:
+        names = itertools.takewhile(
+            published.__contains__, (part_name(model.spec.name, at) for at in itertools.count())
+        )
+        return size_of(one, [published[name].published for name in names])
+
     if values["json"]:
         shown = [
             {"name": model.spec.name, "publishing": model.ranks[0].held, "versions": [
-                {"version": one.version, "epoch": one.epoch, "size": one.size, "digest": one.digest.hex()}
+                {"version": one.version, "epoch": one.epoch, "size": size(model, one), "digest": one.digest.hex()}
                 for at, one in enumerate(model.published) if rests_on(model.published, at) is not None
             ]}
             for model in found
@@ -63,7 +74,7 @@ def _list(values: flags.Values) -> int:
         print(json.dumps({"published": shown}))
         return codes.OK
     rows = [
-        (escape(model.spec.name), str(one.version), str(one.epoch), str(one.size), one.digest.hex())
+        (escape(model.spec.name), str(one.version), str(one.epoch), str(size(model, one)), one.digest.hex())
         for model in found
         for at, one in reversed(list(enumerate(model.published)))
         if rests_on(model.published, at) is not None
@@ -74,13 +85,14 @@ def _list(values: flags.Values) -> int:
 
 def _publish(values: flags.Values) -> int:
     from paramserver.worker.publish.files import read
-    from paramserver.worker.publish.publisher import Publisher
+    from paramserver.worker.publish.publisher import Publisher, check_weights
 
     path = Path(values["FILE"])
     name = values["name"] or path.stem
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
         weights = read(path)
-        with Publisher(client, name, dtype=values["dtype"]) as publisher:
+        check_weights(weights, values["dtype"])
+        with Publisher(client, name, dtype=values["dtype"], timeout=values["timeout"]) as publisher:
             version = values["version"]
             if version is None:
                 published = client.describe(name).published

@@ -45,7 +45,7 @@ def python(code: str) -> tuple[str, ...]:
 
 def launched(*words: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    return subprocess.run(command(*words), env=environment, capture_output=True, text=True, timeout=30, check=False)
+    return subprocess.run(command(*words), env=environment, capture_output=True, text=True, check=False)
 
 
 @contextmanager

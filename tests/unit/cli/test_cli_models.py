@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 import paramserver
@@ -14,6 +16,7 @@ from paramserver.cli import codes, entry, models
 from paramserver.cli.changes import ASK_TIMEOUT_S
 from paramserver.cli.flags import Values
 from paramserver.errors import NotFound, Unavailable
+from paramserver.wire.spec import Mode
 from paramserver.worker.cluster.catalogue import Round, RoundMember
 
 BOTH = (RoundMember(0, 50, 1000), RoundMember(3, 20, 1000))
@@ -62,12 +65,36 @@ def test_what_may_take_long_does_not_look_for_servers_as_long(
     assert asked == [waits]
 
 
-def test_a_name_that_does_not_exist_is_told_while_it_is_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
-    def describe(name: str) -> None:
-        if name != "policy":
+def test_what_is_not_there_is_told_while_it_is_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
+    """A publisher whose first version was refused leaves a name without one."""
+
+    def describe(name: str) -> Any:
+        if name == "polcy":
             raise NotFound("no such model")
+        return SimpleNamespace(spec=SimpleNamespace(mode=Mode.PUBLISHED), published=("1",) if name == "policy" else ())
 
     client: Any = SimpleNamespace(describe=describe)
-    for name in ("policy", "polcy"):
+    for name in ("policy", "polcy", "refused"):
         models.say_if_missing(client, name)
-    assert capsys.readouterr().err == "paramserver: there is no polcy yet; waiting for it\n"
+    assert capsys.readouterr().err.splitlines() == [
+        "paramserver: there is no polcy yet; waiting for it",
+        "paramserver: refused has no version yet; waiting for one",
+    ]
+
+
+def test_publishing_a_file_waits_as_long_as_it_may_for_its_lease(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """As while the servers choose a leader."""
+    asked = []
+
+    def publisher(*_: object, timeout: float | None = None, **__: object) -> Any:
+        asked.append(timeout)
+        raise Unavailable("no leader")
+
+    np.savez(tmp_path / "w.npz", w=np.zeros(3))
+    monkeypatch.setattr(paramserver, "connect", lambda *_, **__: contextlib.nullcontext())
+    monkeypatch.setattr("paramserver.worker.publish.publisher.Publisher", publisher)
+    words = ["weights", "publish", str(tmp_path / "w.npz"), "--servers", "127.0.0.1:7101", "--timeout", "60"]
+    assert entry.run(words) == codes.UNREACHABLE
+    assert asked == [60]

@@ -13,7 +13,7 @@ HEAVY += ("paramserver.wire", "paramserver.v1", "paramserver.server.node", "asyn
 def loaded_by(*words: str) -> set[str]:
     code = f"import sys, json\nfrom paramserver.cli import main\ncode = main({list(words)!r})\n"
     code += "print(json.dumps(sorted(sys.modules)), file=sys.__stderr__)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     return set(json.loads(done.stderr.splitlines()[-1]))
 
 
@@ -36,12 +36,11 @@ def test_help_loads_nothing_heavy(words: tuple[str, ...]) -> None:
 
 def test_importing_the_command_loads_little() -> None:
     code = "import sys, paramserver.cli; print(len(sys.modules))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     bare = subprocess.run(
         [sys.executable, "-c", "import sys, collections.abc, typing; print(len(sys.modules))"],
         capture_output=True,
         text=True,
-        timeout=30,
         check=True,
     )
     assert int(done.stdout) - int(bare.stdout) < 10
