@@ -2,8 +2,11 @@
 bug back (see tests/mutations/README.md), `--rewrite-scenarios` writes golden texts anew."""
 
 import signal
+import traceback
+from types import FrameType
 
 import pytest
+import pytest_timeout
 
 from paramserver.cli.blas import one_thread
 
@@ -11,7 +14,13 @@ from paramserver.cli.blas import one_thread
 # four times the CPU time of the one that computes.
 one_thread()
 
+from paramserver.lab.patience import Patience  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
+
+LOOK_S = 2.0
+"""How often to look whether a test's time is over."""
+IN_A_TEST = pytest.CallInfo.from_call.__func__.__code__  # type: ignore[attr-defined]
+"""What runs fixtures and tests, and catches what they raise."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -51,3 +60,20 @@ def heed_interrupts() -> None:
     handler: with one that does nothing the tests themselves stay deaf, and what they start is not."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, lambda _number, _frame: None)
+
+
+@pytest.hookimpl
+def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool:
+    """A test's limit counts the time in which it was not kept from running: a busy machine makes no test fail. It ends
+    the test alone: raised while pytest writes a report, the error would end the whole run."""
+    patience = Patience(settings.timeout)
+
+    def look(_: int, frame: FrameType | None) -> None:
+        if patience.over and any(one.f_code is IN_A_TEST for one, _ in traceback.walk_stack(frame)):
+            pytest_timeout.timeout_sigalrm(item, settings)
+        signal.setitimer(signal.ITIMER_REAL, LOOK_S)
+
+    signal.signal(signal.SIGALRM, look)
+    signal.setitimer(signal.ITIMER_REAL, LOOK_S)
+    item.cancel_timeout = lambda: signal.setitimer(signal.ITIMER_REAL, 0)  # type: ignore[attr-defined]
+    return True

@@ -28,8 +28,9 @@ from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.lab.faults import NodeFaults
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
+from paramserver.lab.patience import Patience
 from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child, tied
+from paramserver.lab.processes import Child, completed
 
 T = TypeVar("T")
 
@@ -218,13 +219,12 @@ class Cluster:
     def command(self, *words: str, timeout_s: float = READY_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
         """Run a command that takes `--servers`, as a person would; it gets the servers that are running."""
         command = [*PARAMSERVER, *words, "--servers", self.running_endpoints]
-        return subprocess.run(tied(command), capture_output=True, text=True, timeout=timeout_s, check=False)
+        return completed(command, timeout_s)
 
     def await_ready(self, nodes: Iterable[int]) -> None:
         """Wait until each has printed `ready`."""
-        deadline = time.monotonic() + READY_TIMEOUT_S
         for node in nodes:
-            self.servers[node].await_line(f"ready node={node} ", max(0.0, deadline - time.monotonic()))
+            self.servers[node].await_line(f"ready node={node} ", READY_TIMEOUT_S)
 
     def kill(self, node: int) -> float:
         """kill -9. Returns when (`time.monotonic()`)."""
@@ -275,9 +275,8 @@ class Cluster:
 
     def await_workers(self, timeout_s: float) -> None:
         """Wait until all have ended. Raises LabError, with the end of its log, for the first that failed."""
-        deadline = time.monotonic() + timeout_s
         for worker in self.workers.values():
-            code = worker.wait(max(0.0, deadline - time.monotonic()))
+            code = worker.wait(timeout_s)
             if code != 0:
                 raise LabError(f"{worker.name} ended with {code}", f"log {worker.log}:\n{worker.last_words()}")
 
@@ -401,11 +400,11 @@ PARAMSERVER = (sys.executable, "-m", "paramserver")
 def wait_for(condition: Callable[[], T | None], what: str, timeout_s: float, poll_s: float = POLL_S) -> T:
     """Call `condition` until it returns a value that is neither None nor False. Raises DeadlinePassed, which names
     `what`."""
-    deadline = time.monotonic() + timeout_s
+    patience = Patience(timeout_s)
     while True:
         value = condition()
         if value is not None and value is not False:
             return value
-        if time.monotonic() > deadline:
+        if patience.over:
             raise DeadlinePassed(f"waited {timeout_s:g} s for {what}", "the logs of the servers say more")
         time.sleep(poll_s)

@@ -21,6 +21,7 @@ from paramserver.lab import records
 from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster, ServerOptions, WorkerOptions, WorkerProcess
 from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.lab.final import find_model, read_final
+from paramserver.lab.patience import Patience
 from paramserver.lab.records import Step, Tail, Wait
 from paramserver.lab.verdict import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, Verdict, judge
 
@@ -247,7 +248,7 @@ class _Watch:
         self._leaders_asked_s = 0.0
         self._waiting = ""
         """What a worker waits for, while it says that it waits."""
-        self._deadline_s = time.monotonic() + options.timeout_s
+        self._patience = Patience(options.timeout_s)
 
     def start_workers(self) -> None:
         for rank in range(WORKERS):
@@ -315,7 +316,7 @@ class _Watch:
 
     def _look(self) -> bool:
         """Read new events, show them, and wait a moment. Returns False when all workers have ended."""
-        if time.monotonic() > self._deadline_s:
+        if self._patience.over:
             raise DeadlinePassed(
                 f"training stands at step {self.step} of {self._options.steps} after {self._options.timeout_s:g} s",
                 f"logs are in {self.cluster.folder}",

@@ -12,8 +12,9 @@ from typing import Any
 
 import grpc
 
+import paramserver
 from paramserver.admin import status
-from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster
+from paramserver.lab.cluster import Cluster
 from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
 from paramserver.wire.identity import ClusterIdentity
@@ -64,7 +65,8 @@ def read_final(cluster: Cluster, model_name: str, version: int) -> FinalState:
         pass  # the verdict shows it as lost or unequal
     answers = cluster.statuses(blocks=True)
     model = find_model(answers, model_name)
-    placement_epoch = _placement_epoch(cluster, model.model)
+    with paramserver.connect(cluster.endpoints) as client:
+        placement_epoch = client.describe(model_name).placement_epoch
     states = status.block_states(answers, model.model)
     blocks: dict[BlockKey, dict[int, Replica]] = {}
     for node in status.reached(answers):
@@ -144,16 +146,3 @@ def _pull(
             details = error.details() if isinstance(error, grpc.Call) else str(error)
             raise LabError(f"node {node.node} did not serve its blocks of group {group}: {details}") from None
     return found
-
-
-def _placement_epoch(cluster: Cluster, model: int) -> int:
-    """As group 0's leader says: every pull has to name it."""
-    address = cluster.addresses[cluster.leader_of(CATALOGUE_GROUP)]
-    with status.open_channel(address) as channel:
-        catalogue: Any = paramserver_pb2_grpc.CatalogueStub(channel)
-        try:
-            request = paramserver_pb2.DescribeModelRequest(model=model)
-            return int(catalogue.DescribeModel(request, timeout=PULL_TIMEOUT_S).placement_epoch)
-        except grpc.RpcError as error:
-            details = error.details() if isinstance(error, grpc.Call) else str(error)
-            raise LabError(f"{address} did not describe the model: {details}") from None

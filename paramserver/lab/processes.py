@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from paramserver.lab.errors import Died, NotReady
+from paramserver.lab.patience import LOOK_S, Patience
 
 POLL_S = 0.005
 LOG_TAIL_LINES = 8
@@ -43,6 +44,23 @@ def tied(command: Sequence[str]) -> list[str]:
     program must be a full path."""
     # -I -S: without packages this step takes about 10 ms.
     return [sys.executable, "-I", "-S", "-c", _BECOME, str(os.getpid()), *command]
+
+
+def completed(command: Sequence[str], timeout_s: float, folder: Path | None = None) -> subprocess.CompletedProcess[str]:
+    """Run a command to its end, with nothing to read. Raises subprocess.TimeoutExpired."""
+    patience = Patience(timeout_s)
+    piped = subprocess.PIPE
+    with subprocess.Popen(
+        tied(command), stdin=subprocess.DEVNULL, stdout=piped, stderr=piped, text=True, cwd=folder
+    ) as process:
+        while True:
+            try:
+                out, err = process.communicate(timeout=LOOK_S)
+                return subprocess.CompletedProcess(command, process.returncode, out, err)
+            except subprocess.TimeoutExpired:
+                if patience.over:
+                    process.kill()
+                    raise
 
 
 _living: weakref.WeakSet[Child] = weakref.WeakSet()
@@ -141,27 +159,32 @@ class Child:
         if self.running:
             self._signal(signal.SIGCONT)  # a paused process would not handle the other one
             self._signal(signal.SIGTERM)
-        try:
-            return self._process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
+        if not self._ends(timeout_s):
             self.kill()
-            return self._process.wait()
+        return self._process.wait()
 
     def wait(self, timeout_s: float) -> int:
         """Wait for the exit status. Raises NotReady if it does not end in time."""
         if self._process is None:
             raise ValueError(f"{self.name} was never started")
-        try:
-            return self._process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
+        if not self._ends(timeout_s):
             raise NotReady(
                 f"{self.name} did not end within {timeout_s:g} s",
                 f"log {self.log}; its last words:\n{self.last_words()}",
-            ) from None
+            )
+        return self._process.wait()
+
+    def _ends(self, timeout_s: float) -> bool:
+        patience = Patience(timeout_s)
+        while self.running:
+            if patience.over:
+                return False
+            time.sleep(POLL_S)
+        return True
 
     def await_line(self, prefix: str, timeout_s: float) -> str:
         """Wait for a line of output that begins with `prefix`, since the latest start, and return it."""
-        deadline = time.monotonic() + timeout_s
+        patience = Patience(timeout_s)
         while True:
             running = self.running  # before the output is read, so that everything is read that an ended process wrote
             for line in self.output().splitlines(keepends=True):
@@ -173,7 +196,7 @@ class Child:
                     f"log {self.log}; its last words:\n{self.last_words()}",
                     code=self.code or 0,
                 )
-            if time.monotonic() > deadline:
+            if patience.over:
                 raise NotReady(
                     f"{self.name} did not say {prefix.strip()!r} within {timeout_s:g} s",
                     f"log {self.log}; its last words:\n{self.last_words()}",

@@ -23,6 +23,7 @@ from typing import Any, Protocol
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.lab.final import FinalState, Replica, read_final
+from paramserver.lab.patience import Patience
 from paramserver.lab.processes import Child
 from paramserver.lab.records import WholeLines
 from paramserver.lab.rounds_member import LOCAL_STEPS, MODEL
@@ -128,7 +129,7 @@ class _Run:
         self._workers: dict[int, _Worker] = {}
         self._ended: dict[int, float] = {}
         """When each round was first seen to have ended, by the version that it gave."""
-        self._deadline_s = time.monotonic() + options.timeout_s
+        self._patience = Patience(options.timeout_s)
         self._happened: list[tuple[str, int, int, float]] = []
 
     def run(self) -> RoundsOutcome:
@@ -212,7 +213,7 @@ class _Run:
 
     def _until(self, condition: Callable[[], bool], what: str) -> None:
         while not condition():
-            if time.monotonic() > self._deadline_s:
+            if self._patience.over:
                 raise DeadlinePassed(
                     f"waited for {what}, until {self._options.timeout_s:g} s were over",
                     f"logs are in {self._cluster.folder}",
@@ -266,7 +267,7 @@ class _Run:
         file.write_text(listed.stdout)
         self._reporter.event("the same training again, without servers, from the list of who took part")
         replaying = self._cluster.start_child("replay", self._program("--replay", str(file)), ONE_THREAD)
-        if replaying.wait(max(1.0, self._deadline_s - time.monotonic())):
+        if replaying.wait(max(1.0, self._patience.left_s)):
             raise LabError("the training could not be made again", replaying.last_words())
         again = json.loads(replaying.output().splitlines()[-1])
         self._cluster.await_ready(self._cluster.servers)  # the one that was killed may still be reading its log

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.v1 import paramserver_pb2 as pb
@@ -28,6 +28,7 @@ def refusal_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
 
 
 @pytest.mark.parametrize("decode", DECODERS)
+@settings(deadline=None)
 @given(data=st.binary(max_size=200))
 def test_random_bytes(decode: Callable[[bytes], Any], data: bytes) -> None:
     refusal = refusal_of(decode, data)
@@ -37,6 +38,7 @@ def test_random_bytes(decode: Callable[[bytes], Any], data: bytes) -> None:
 
 
 @pytest.mark.parametrize("decode", DECODERS)
+@settings(deadline=None)
 @given(header=st.binary(max_size=60), payload=st.binary(max_size=60))
 def test_random_headers(decode: Callable[[bytes], Any], header: bytes, payload: bytes) -> None:
     refusal = refusal_of(decode, join_frame(header, payload))

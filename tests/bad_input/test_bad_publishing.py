@@ -4,12 +4,14 @@ keep what they had."""
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
 import paramserver
+from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker import errors
 
@@ -53,6 +55,29 @@ def test_a_version_that_is_refused(
     with pytest.raises(error, match=said):
         publisher.publish(weights, version=version)
     assert paramserver.Subscriber(client, "policy").pull().version == 10
+
+
+@pytest.mark.parametrize(
+    ("tensors", "said"),
+    [
+        ({"w": np.array([1, np.nan])}, "tensor 'w' element 1 is no finite number"),
+        ({"w": np.array([1j])}, "tensor 'w': complex128"),
+        ({"paramserver.parts": np.ones(1)}, "keep that name for themselves"),
+        ({}, "0 tensors"),
+    ],
+    ids=["nan", "type", "name", "empty"],
+)
+def test_a_file_that_is_refused_leaves_no_name(
+    client: paramserver.Client,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    tensors: dict[str, np.ndarray],
+    said: str,
+) -> None:
+    np.savez(tmp_path / "refused.npz", **tensors)
+    assert entry.run(["weights", "publish", str(tmp_path / "refused.npz"), "--servers", client.nodes[1]]) != 0
+    assert said in capsys.readouterr().err
+    assert "refused" not in [model.name for model in client.models()]
 
 
 def test_nan_is_published_by_who_wants_it(client: paramserver.Client) -> None:

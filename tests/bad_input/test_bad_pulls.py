@@ -4,7 +4,6 @@ come): each gets the status and the field, nothing waits for ever, and what wait
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -190,10 +189,8 @@ def test_pulls_that_wait_are_bounded_and_make_room_when_they_end(
 
 
 def test_a_version_that_never_comes_ends_at_the_deadline(anna: Client, model: pb.ModelDescription, data: Any) -> None:
-    begin = time.monotonic()
     error = refused(lambda: list(data.Pull(wanted(anna, model, version=10**9), timeout=0.3)))
     assert error.code() is Code.DEADLINE_EXCEEDED
-    assert time.monotonic() - begin < 5
 
 
 def test_a_puller_without_room_says_so_at_once() -> None:

@@ -18,8 +18,8 @@ PARAMSERVER = (sys.executable, "-m", "paramserver")
 NOBODY = "127.0.0.1:1"
 
 
-def run(*words: str, timeout: float = 30.0) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*PARAMSERVER, *words], capture_output=True, text=True, timeout=timeout, check=False)
+def run(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*PARAMSERVER, *words], capture_output=True, text=True, check=False)
 
 
 def lines(done: subprocess.CompletedProcess[str]) -> list[str]:
@@ -125,7 +125,7 @@ def test_interrupt(tmp_path: Path) -> None:
         assert process.stderr is not None
         assert process.stdout.readline()
         process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=20)
+        _, errors = process.communicate()
     assert process.returncode == 130
     assert "Traceback" not in errors
     assert not session.exists()
@@ -152,7 +152,7 @@ def test_a_reader_that_goes_away_is_no_error(unbuffered: str) -> None:
     environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}
     try:
         done = subprocess.run(
-            [*PARAMSERVER, "--help"], stdout=write, stderr=subprocess.PIPE, env=environment, timeout=30, check=False
+            [*PARAMSERVER, "--help"], stdout=write, stderr=subprocess.PIPE, env=environment, check=False
         )
     finally:
         os.close(write)
@@ -164,7 +164,7 @@ def test_output_that_cannot_be_written_is_told(unbuffered: str) -> None:
     environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
-            [*PARAMSERVER, "--help"], stdout=full, stderr=subprocess.PIPE, env=environment, timeout=30, check=False
+            [*PARAMSERVER, "--help"], stdout=full, stderr=subprocess.PIPE, env=environment, check=False
         )
     assert done.returncode == 1
     assert b"o space left" in done.stderr
@@ -178,10 +178,10 @@ def test_output_that_cannot_be_written_is_told(unbuffered: str) -> None:
 def test_closed_streams(words: str) -> None:
     """Their numbers are not given to the next file or socket, and nothing is printed there."""
     command = " ".join((*PARAMSERVER, words))
-    done = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&-"], capture_output=True, timeout=30, check=False)
+    done = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&-"], capture_output=True, check=False)
     assert done.returncode == (0 if words == "--help" else 69)
     assert b"defect" not in done.stderr
-    silent = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&- 2>&-"], timeout=30, check=False)
+    silent = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&- 2>&-"], check=False)
     assert silent.returncode == done.returncode
 
 
@@ -199,7 +199,7 @@ def test_help_on_a_terminal() -> None:
     ours, theirs = pty.openpty()
     try:
         done = subprocess.run(
-            [*PARAMSERVER, "--help"], stdout=theirs, stderr=theirs, stdin=subprocess.DEVNULL, timeout=30, check=False
+            [*PARAMSERVER, "--help"], stdout=theirs, stderr=theirs, stdin=subprocess.DEVNULL, check=False
         )
         assert done.returncode == 0
         assert b"commands:" in os.read(ours, 4096)

@@ -31,7 +31,6 @@ def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProc
         [sys.executable, "-m", "paramserver", "server", "--check-config", "--config", str(path), *flags],
         capture_output=True,
         text=True,
-        timeout=60,
         env={**os.environ, **variables},
     )
 

@@ -46,6 +46,7 @@ def test_a_sound_configuration() -> None:
         ({"heartbeat_ms": 300}, ["heartbeat_ms (300)", "election_timeout_ms (300)"]),
         ({"heartbeat_ms": 0}, ["heartbeat_ms"]),
         ({"lease_ms": 5}, ["lease_ms is 5"]),
+        ({"token_trust_ms": 5000}, ["token_trust_ms is 5000", "30000"]),
         ({"segment_bytes": 1000}, ["segment_bytes"]),
         ({"token": "x" * 1000}, ["token"]),
         ({"groups": -1}, ["groups is -1", "1 to 256"]),
@@ -73,7 +74,6 @@ def test_a_port_for_watching_that_is_taken(tmp_path: Path) -> None:
             [sys.executable, "-m", "paramserver", *command, "--data-dir", str(tmp_path), "--segment-bytes", "4194304"],
             capture_output=True,
             text=True,
-            timeout=60,
         )
     assert done.returncode == 2
     assert f"cannot bind {taken} for --metrics-listen: Address already in use" in done.stderr
@@ -109,7 +109,7 @@ def serve(folder: Path, *, node: int, members: str, flags: tuple[str, ...] = ())
     """A server that is expected to end by itself."""
     command = [sys.executable, "-m", "paramserver", "server", "--node", str(node), "--members", members]
     command += ["--data-dir", str(folder), "--segment-bytes", str(1 << 20), *flags]
-    return subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+    return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ changed."""
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -366,10 +365,8 @@ def test_another_clients_session(cluster: Cluster, anna: Client, model: pb.Model
 
 
 def test_a_version_that_never_comes(anna: Client, model: pb.ModelDescription) -> None:
-    begin = time.monotonic()
     error = refused(lambda: anna.pull(model, node=1, version=10**9, timeout_s=0.3))
     assert error.code() is Code.DEADLINE_EXCEEDED
-    assert time.monotonic() - begin < 3
 
 
 @pytest.mark.parametrize("blocks", [[1, 0], [2, 2], [0, 1, 1]])

@@ -13,10 +13,10 @@ from tests.mutations import catalogue
 TESTS = Path(__file__).resolve().parents[1]
 DOCUMENT = TESTS.parent / "docs" / "testing.md"
 
-FAULT_ROWS = {*range(1, 16), *range(17, 28), 29, 31, 34, 35}
-"""Of the list of faults those that the simulator or a unit or crash-point test can bring, and 26, 29, 34 and 35, which
-real processes show. Not in it: 16, 32 and 33, which need real processes or what is not there yet; 28 and 30, which come
-with worker sets that change and with moves of blocks."""
+FAULT_ROWS = {*range(1, 16), *range(17, 28), 29, 31, 33, 34, 35}
+"""Of the list of faults those that the simulator or a unit or crash-point test can bring, and 26, 29, 33, 34 and 35,
+which real processes show. Not in it: 16 and 32, which need real processes or what is not there yet; 28 and 30, which
+come with worker sets that change and with moves of blocks."""
 BAD_INPUT = {*range(1, 10), *range(11, 27)}
 _NAMED = re.compile(r"`(test_\w+\.py)::(test_\w+)`")
 

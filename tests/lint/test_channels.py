@@ -11,6 +11,8 @@ FOLDERS = ("benchmarks", "consensus", "examples", "paramserver", "tests", "tools
 
 def openings(source: str) -> list[str]:
     """Uses of gRPC's own functions, also in programs that are written as text."""
+    if not any(maker in source for maker in MAKERS):
+        return []  # parsing every file takes seconds
     found = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Attribute) and node.attr in MAKERS:

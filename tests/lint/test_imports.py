@@ -17,7 +17,7 @@ SERVER = ("paramserver.consensus", "paramserver.server", "paramserver.admin", "p
 
 
 def run(*command: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
 
 
 def test_contracts_hold() -> None:

@@ -30,7 +30,6 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zipfile.ZipFile]
         cwd=ROOT,
         check=True,
         capture_output=True,
-        timeout=60,
     )
     (built,) = folder.glob("*.whl")
     with zipfile.ZipFile(built) as archive:

@@ -1,13 +1,14 @@
 """Group 0 publishes whatever version it is told, also one below the newest."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from paramserver.server.catalogue import publishing
 from paramserver.server.catalogue.commands import PublishVersion
 from paramserver.server.catalogue.sessions import Answer
-from paramserver.server.catalogue.state import Model, PublishedVersion, SessionId
+from paramserver.server.catalogue.state import Model, PublishedVersion
 
 NAME = "versions_run_backwards"
 HAZARD = "31: in the form of a version that is published late, over a newer one (P2)"
@@ -18,9 +19,9 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     publish = publishing.publish
 
     def any_version(
-        model: Model, weights: Model, delta: Model | None, command: PublishVersion, session: SessionId
+        model: Model, weights: Any, delta: Any, later: Any, command: PublishVersion, *others: Any
     ) -> tuple[PublishedVersion, ...] | Answer:
-        made = publish(replace(model, published=()), weights, delta, command, session)
+        made = publish(replace(model, published=()), weights, delta, later, command, *others)
         return made if isinstance(made, Answer) else (*model.published, *made)[-command.keep :]
 
     monkeypatch.setattr(publishing, "publish", any_version)

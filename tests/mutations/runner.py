@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from paramserver.lab.patience import Patience
 from tests.mutations import catalogue
 from tests.mutations.catalogue import Mutation
 
@@ -46,16 +47,19 @@ class Verdict:
 def pytest_run(*arguments: str, seconds: float) -> subprocess.CompletedProcess[str]:
     # Inside pytest-xdist the child must not take itself for one of its workers, nor take options meant for us.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
-    return subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments],
-        cwd=ROOT,
-        env=environment,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=seconds,
-        check=False,
-    )
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+    patience = Patience(seconds)
+    with subprocess.Popen(
+        command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as running:
+        while True:
+            try:
+                output, _ = running.communicate(timeout=0.5)
+                return subprocess.CompletedProcess(command, running.returncode, output)
+            except subprocess.TimeoutExpired:
+                if patience.over:
+                    running.kill()
+                    raise
 
 
 def judge(mutation: Mutation) -> Verdict:

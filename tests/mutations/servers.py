@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from paramserver.lab import patience
 from paramserver.lab.chaos import nemesis
 from paramserver.lab.chaos.plan import Entry, Plan
 from paramserver.lab.chaos.result import ChaosResult
@@ -27,6 +28,8 @@ ROOT = Path(__file__).resolve().parents[2]
 MUTATION = "PARAMSERVER_TEST_MUTATION"
 SETTLE_S = 3.0
 """A broken cluster does not become whole: nobody waits long for it."""
+LEAST = 0.2
+"""As `patience.LEAST`. Its hang is expected, and beside other tests the wait for that would take minutes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +78,7 @@ def run(broken: Broken, *, mutated: bool = True) -> ChaosResult:
         environment = {"PYTHONPATH": f"{ROOT}/tests/mutations/startup:{ROOT}", MUTATION: broken.mutation}
     folder = Path(tempfile.mkdtemp(prefix="paramserver-broken-"))
     settle_s, nemesis.SETTLE_S = nemesis.SETTLE_S, SETTLE_S if mutated else nemesis.SETTLE_S
+    least, patience.LEAST = patience.LEAST, LEAST if mutated else patience.LEAST
     try:
         command = f"python -m tests.mutations.servers {broken.mutation}"
         options = ChaosOptions(
@@ -82,7 +86,7 @@ def run(broken: Broken, *, mutated: bool = True) -> ChaosResult:
         )
         return run_chaos(options, lambda _: None)
     finally:
-        nemesis.SETTLE_S = settle_s
+        nemesis.SETTLE_S, patience.LEAST = settle_s, least
         shutil.rmtree(folder, ignore_errors=True)
 
 

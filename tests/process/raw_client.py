@@ -13,6 +13,7 @@ import grpc
 import numpy as np
 
 from paramserver.lab.cluster import Cluster
+from paramserver.lab.patience import Patience
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.channels import open_channel
@@ -109,7 +110,7 @@ class Client:
 
     def call(self, method: str, request: Any) -> Any:
         """Sent again until a leader answers; other refusals are raised."""
-        deadline = time.monotonic() + TIMEOUT_S
+        patience = Patience(TIMEOUT_S)
         addresses = list(self._cluster.addresses.values())
         while True:
             for address in tuple(addresses):
@@ -119,7 +120,7 @@ class Client:
                 except grpc.RpcError as error:
                     moves = "leadership is being handed" in (error.details() or "")
                     again = moves or error.code() is grpc.StatusCode.UNAVAILABLE
-                    if not again or time.monotonic() > deadline:
+                    if not again or patience.over:
                         raise
             time.sleep(0.02)
 

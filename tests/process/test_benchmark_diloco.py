@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 def test_leaders_are_killed_within_rounds(tmp_path: Path) -> None:
     out = tmp_path / "diloco.json"
     command = [sys.executable, "-m", "benchmarks.diloco", "--quick", "--parts", "kill", "--out", str(out)]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=220)
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr
     found = json.loads(out.read_text())
     figures = {one["name"]: one for one in found["figures"]}

@@ -53,7 +53,6 @@ def test_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
             env=environment(),
             capture_output=True,
             text=True,
-            timeout=TIMEOUT_S,
         )
         assert ran.returncode == 0, ran.stderr
 
@@ -61,7 +60,7 @@ def test_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["accumulate", "asyncio", "cupy", "numpy"])
 def test_an_example_without_servers_shows_how_it_is_run(name: str) -> None:
     example = [sys.executable, str(ROOT / f"examples/embed_{name}.py")]
-    ran = subprocess.run(example, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_S)
+    ran = subprocess.run(example, env=environment(), capture_output=True, text=True)
     assert f"python examples/embed_{name}.py {DOCUMENTED}" in ran.stderr
     assert "Traceback" not in ran.stderr
 
@@ -80,7 +79,7 @@ def test_example_with_two_ranks(cluster: Cluster, tmp_path: Path) -> None:
         for rank in (0, 1)
     ]
     try:
-        outputs = [rank.communicate(timeout=TIMEOUT_S) for rank in ranks]
+        outputs = [rank.communicate() for rank in ranks]
     finally:
         for rank in ranks:
             rank.kill()
@@ -129,7 +128,7 @@ def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster) -> No
 
     with launched(cluster.endpoints, "undisturbed") as job:
         try:
-            reference, error = job.communicate(timeout=TIMEOUT_S)
+            reference, error = job.communicate()
         finally:
             job.kill()
     assert job.returncode == 0, error
@@ -151,9 +150,7 @@ def test_example_in_one_program(name: str, words: str, cluster: Cluster, tmp_pat
     command = [sys.executable, str(ROOT / "examples" / name), cluster.endpoints]
 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
-        ran = subprocess.run(
-            command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_S
-        )
+        ran = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True)
         assert ran.returncode == 0, ran.stderr
         return ran
 
@@ -184,7 +181,7 @@ def test_pages_and_examples_share_a_cluster() -> None:
 
 def listed_rounds(cluster: Cluster) -> str:
     words = ["model", "rounds", "diloco-numpy", "--json", "--servers", cluster.endpoints]
-    ran = subprocess.run([sys.executable, "-m", "paramserver", *words], capture_output=True, text=True, timeout=60)
+    ran = subprocess.run([sys.executable, "-m", "paramserver", *words], capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout
 
@@ -206,9 +203,7 @@ def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, 
     assert members[0].wait(90.0) == 0, members[0].last_words()
     file = tmp_path / "rounds.json"
     file.write_text(listed_rounds(cluster))
-    again = subprocess.run(
-        [*script[:2], "--replay", str(file)], env=environment(), capture_output=True, text=True, timeout=90
-    )
+    again = subprocess.run([*script[:2], "--replay", str(file)], env=environment(), capture_output=True, text=True)
     assert again.returncode == 0, again.stderr
     assert again.stdout.splitlines()[-1] == members[0].log.read_text().splitlines()[-1]
 
@@ -224,7 +219,6 @@ def test_rollouts_that_are_killed_and_added(cluster: Cluster, tmp_path: Path) ->
             env=environment(),
             capture_output=True,
             text=True,
-            timeout=TIMEOUT_S,
         )
         assert ran.returncode == 0, ran.stderr
         assert line in ran.stdout

@@ -5,13 +5,13 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from paramserver.lab.cluster import wait_for
 from paramserver.lab.errors import DeadlinePassed, Died, NotReady
+from paramserver.lab.patience import Patience
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 
@@ -140,9 +140,9 @@ def test_reserved_ports_serve_us_and_nobody_else() -> None:
 def test_start_is_quick(tmp_path: Path) -> None:
     """The go-between that ties a child to its parent is not what a test waits for."""
     one = Child("echo", ("/bin/echo", "ready"), tmp_path / "echo.log")
-    started = time.monotonic()
+    patience = Patience(5.0)
     one.start()
     one.await_line("ready", 10)
     assert one.wait(5) == 0
-    assert time.monotonic() - started < 5.0
+    assert not patience.over
     assert os.getpid() != one.pid

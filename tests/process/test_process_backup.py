@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import sys
+import tarfile
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
@@ -14,20 +17,24 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.admin import backup
+from paramserver.admin import backup, certificates
 from paramserver.admin.requests import Admin, Refused
 from paramserver.cli import entry
+from paramserver.errors import DeadlineExceeded
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.ports import ReservedPorts
+from paramserver.lab.processes import Child
 from paramserver.wire.tls import ACCESS_TOKEN
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
 
-certificates = pytest.importorskip("paramserver.admin.certificates", reason="cryptography is not installed yet")
 ELEMENTS, LATER = 20_000, 6
 OPTIMIZER = paramserver.adam(0.1)
 STORED = Path(__file__).parents[1] / "compat" / "backup-1"
 STORED_TOKEN = "pst_92647eda_sNW804t-mpvyTTb9rzv-PjOYBtqZcbasTlyST3UtINY"
 """An admin's, of a cluster that is long gone."""
+CUT = bytes.fromhex("2001da02")
+"""How `take_cut` begins in a log."""
 
 
 @pytest.fixture
@@ -98,7 +105,7 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
                 training.join()
             assert code == 0, wrong
             assert "goes on with the backup that was begun at" in said
-            assert "m: version" not in said, "it was there already"
+            assert "policy: published version" not in said, "it was there already"
             assert command(capsys, "restore", folder, "--servers", old.endpoints)[0] == 3
             assert f"(admin) from {HOST} calls /paramserver.v1.Admin/Backup" in old.servers[1].output()
     saved = model_step(folder)
@@ -119,6 +126,42 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
         assert Admin([new.addresses[1]]).tokens() == tokens
         with patch.dict(os.environ, {ACCESS_TOKEN: ""}), pytest.raises(Refused, match="the caller shows no token"):
             Admin([new.addresses[1]]).tokens()
+
+
+@pytest.mark.timeout(120)
+def test_weights_that_are_published_in_parts_are_restored(
+    tmp_path: Path, options: ServerOptions, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Also where one part has a version already that the whole lacks."""
+    folder = str(tmp_path / "backup")
+    with Cluster(1, folder=tmp_path / "old", options=options) as old:
+        old.await_leaders(range(2))
+        with (
+            paramserver.connect(old.endpoints, timeout=90) as one,
+            paramserver.connect(old.endpoints, timeout=90) as two,
+        ):
+            parts = [paramserver.Publisher(by, "whole", part=(at, 2), keep=1) for at, by in enumerate((one, two))]
+            values = np.arange(50_000, dtype=np.float32)
+
+            def publish(part: int, version: int, timeout: float = 60) -> None:
+                parts[part].publish({f"w{part}": values + version}, version=version, timeout=timeout)
+
+            with ThreadPoolExecutor(2) as threads:
+                for version in (1, 2):
+                    list(threads.map(publish, (0, 1), (version, version)))
+            with pytest.raises(DeadlineExceeded):
+                publish(0, 3, timeout=3)
+            whole = paramserver.Subscriber(one, "whole").pull()
+            code, _, wrong = command(capsys, "create", folder, "--servers", old.endpoints)
+            assert code == 0, wrong
+    with Cluster(1, folder=tmp_path / "new", options=options) as new:
+        new.await_leaders(range(2))
+        code, _, wrong = command(capsys, "restore", folder, "--servers", new.endpoints)
+        assert code == 0, wrong
+        with paramserver.connect(new.endpoints) as client:
+            weights = paramserver.Subscriber(client, "whole").pull()
+            assert (weights.version, weights.digest) == (2, whole.digest)
+            assert weights.safetensors == whole.safetensors
 
 
 def test_a_stored_backup_is_restored_with_its_rounds(
@@ -147,9 +190,31 @@ def test_a_stored_backup_is_restored_with_its_rounds(
             assert [(one.round, one.view) for one in client.rounds("rounds")] == [(0, 2), (1, 3), (2, 4)]
 
 
+def test_a_stored_folder_with_a_cut_is_backed_up_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Its log holds the command that pinned all models at once."""
+    with tarfile.open(STORED.parent / "folder-cut.tar.xz") as stored:
+        stored.extractall(tmp_path, filter="data")
+    assert any(CUT in segment.read_bytes() for segment in (tmp_path / "1" / "wal").iterdir())
+    ports = ReservedPorts(1)
+    address = f"{ports.host}:{ports.numbers[0]}"
+    words = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={address}"]
+    server = Child("stored", [*words, "--data-dir", str(tmp_path / "1"), *SMALL.flags], tmp_path / "log")
+    server.start()
+    try:
+        server.await_line("ready", 100)
+        code, said, wrong = command(capsys, "create", str(tmp_path / "backup"), "--servers", address)
+        assert (code, "one: version 3" in said, "two: version 1" in said) == (0, True, True), wrong
+        assert "pin 2 of model 1: placed at step 3" in server.output(), "the first is that of the stored command"
+        with paramserver.connect(address) as client:
+            assert [client.model(name).pull()["w"].tolist() for name in ("one", "two")] == [[-3.0] * 4, [-1.0] * 4]
+    finally:
+        server.kill()
+        ports.close()
+
+
 def interrupted(capsys: pytest.CaptureFixture[str], folder: str, cluster: Cluster) -> None:
-    """A backup that ends behind its first model."""
-    with patch.object(backup, "_versions", side_effect=KeyboardInterrupt):
+    """A backup that ends behind the published weights."""
+    with patch.object(backup, "_save", side_effect=KeyboardInterrupt):
         assert command(capsys, "create", folder, "--servers", cluster.endpoints)[0] == 130
     assert command(capsys, "verify", folder)[0] == 2
 

@@ -186,18 +186,18 @@ def test_kubernetes(machines: Machines) -> None:
     words = [word.replace("/backups", f"{machines.folder}/backups") for word in nightly["command"]]
     environment = {key: machines.here(1, value) for key, value in variables(nightly, 1).items()}
     path = {"PATH": f"{BIN}:{os.environ['PATH']}"}
-    said = subprocess.run(words, env={**os.environ, **environment, **path}, timeout=60, capture_output=True, text=True)
+    said = subprocess.run(words, env={**os.environ, **environment, **path}, capture_output=True, text=True)
     assert (said.returncode, "digits: version 500" in said.stdout) == (0, True), said.stderr
 
     stop = container["lifecycle"]["preStop"]["exec"]["command"]
     last = machines.children["pod-3"]
     environment = {key: machines.here(3, value) for key, value in told[3].items()}
-    said = subprocess.run(stop, env={**os.environ, **environment, **path}, timeout=60, capture_output=True, text=True)
+    said = subprocess.run(stop, env={**os.environ, **environment, **path}, capture_output=True, text=True)
     assert (said.returncode, said.stderr) == (0, "")
     assert last.terminate() == 0
     # Two of three are left: neither may go.
     command = [str(BIN / "paramserver"), "health", "--without", "2"]
-    said = subprocess.run(command, env={**os.environ, **environment}, timeout=60, capture_output=True, text=True)
+    said = subprocess.run(command, env={**os.environ, **environment}, capture_output=True, text=True)
     assert (said.returncode, "group 1 would stop without node 2" in said.stdout) == (1, True), said.stdout
 
 
@@ -275,7 +275,7 @@ def test_slurm(machines: Machines) -> None:
         command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as job:
         try:
-            told, said = job.communicate(timeout=100)
+            told, said = job.communicate()
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(job.pid, signal.SIGKILL)

@@ -86,5 +86,5 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_program_ends_without_a_word(cluster: Cluster, ending: str) -> None:
     command = [sys.executable, "-c", BEGIN + ENDINGS[ending], cluster.endpoints, ending.replace(" ", "-")]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")

@@ -54,7 +54,6 @@ def test_forked_children_do_their_work_and_the_client_goes_on(tmp_path: Path) ->
             env={**environment, "PYTHONPATH": str(ROOT)},
             capture_output=True,
             text=True,
-            timeout=90,
         )
     assert ran.returncode == 0, ran.stderr
     assert ran.stdout == f"{[0] * ROUNDS * CHILDREN} {2 * ROUNDS}\n"

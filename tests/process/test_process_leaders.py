@@ -22,7 +22,7 @@ def leaders(cluster: Cluster) -> dict[int, int]:
 
 def shown(cluster: Cluster, *flags: str) -> str:
     command = [*PARAMSERVER, "status", "--servers", cluster.endpoints, *flags]
-    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
 def leader_rows(text: str) -> set[tuple[str, str]]:

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 
 import paramserver
 from paramserver import aio
-from paramserver.errors import DeadlineExceeded, InvalidArgument
+from paramserver.cli import entry
+from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.wire.versions import PARTS
+from paramserver.worker.push.engine import Engine
 from tests.process.small import SMALL
 
 
@@ -45,11 +51,10 @@ def test_a_version_in_parts_is_seen_when_the_last_part_is_there(cluster: Cluster
             assert weights.changed == ("layer0", "layer1")
             assert {weights.digest} == {made.digest for made in published}
             assert paramserver.Subscriber(two, "whole").pull().safetensors == weights.safetensors
-        listed = paramserver.Subscriber(one, "whole")
-        listed._core.joins = False
-        assert (list(listed.pull()), listed.pull().digest) == ([PARTS], weights.digest)
+        listed = reader._start(reader._core.exactly(2, bytes.fromhex(weights.digest)), 30)
+        assert list(listed.result()) == [PARTS]
         with pytest.raises(DeadlineExceeded, match="'whole@part1' has no version 3 yet"):
-            publish(0, 3, timeout=1)  # the process of the other part is gone
+            publish(0, 3, timeout=5)  # the process of the other part is gone
         assert reader.pull().version == 2
         threads.submit(publish, 1, 3)
         assert publish(0, 3).version == 3
@@ -63,6 +68,83 @@ def test_a_version_in_parts_is_seen_when_the_last_part_is_there(cluster: Cluster
             publisher.close()
         one.delete("whole")
         assert not [model.name for model in one.models() if model.name.startswith("whole")]
+
+
+@pytest.mark.timeout(120)
+def test_who_missed_a_rollback_of_parts_is_refused_and_told_what_to_do(cluster: Cluster) -> None:
+    """P1 whole-versions: what follows a version that is gone never gets beside what follows the one gone back to."""
+    with paramserver.connect(cluster.endpoints, timeout=30) as client, ThreadPoolExecutor(2) as threads:
+        parts = [paramserver.Publisher(client, "back", part=(at, 2), keep=3) for at in range(2)]
+        reader = paramserver.Subscriber(client, "back")
+
+        def publish(part: int, version: int, value: float) -> paramserver.Published:
+            return parts[part].publish({f"w{part}": np.full(3, value)}, version=version, timeout=100)
+
+        for version in (1, 2, 3):
+            list(threads.map(lambda part, at=version: publish(part, at, at), range(2)))
+        assert parts[0].rollback(to=1).version == 1
+        assert reader.pull().version == 1
+        waiting = threads.submit(publish, 0, 2, 2.5)
+        while client.describe("back@part0").published[-1].version != 2:
+            time.sleep(0.05)
+        with pytest.raises(FailedPrecondition, match=r"'back' was rolled back to version 1 .* call rollback\(to=1\)"):
+            publish(1, 4, 4)
+        assert reader.pull().version == 1
+        parts[1].rollback(to=1)
+        publish(1, 2, 2.5)
+        assert waiting.result().version == 2
+        assert {values[0] for values in reader.pull().values()} == {2.5}
+        for part in parts:
+            part.close()
+
+
+@pytest.mark.timeout(120)
+def test_the_list_shows_how_large_weights_in_parts_are(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    with paramserver.connect(cluster.endpoints, timeout=30) as client, ThreadPoolExecutor(2) as threads:
+        parts = [paramserver.Publisher(client, "sized", part=(at, 2)) for at in range(2)]
+        weights = {"w": np.ones(1000, np.float32)}
+        made = list(threads.map(lambda at: parts[at].publish({f"{at}": weights["w"]}, version=1, timeout=60), range(2)))
+        assert entry.run(["weights", "list", "--json", "--servers", cluster.endpoints]) == 0
+        listed = {one["name"]: one["versions"] for one in json.loads(capsys.readouterr().out)["published"]}
+        assert listed["sized"][0]["size"] == sum(one.size for one in made) > 8000
+        for part in parts:
+            part.close()
+
+
+@pytest.mark.timeout(120)
+def test_a_pull_of_a_trained_model_may_take_longer_than_the_timeout(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun: list[object] = []
+    pull = Engine.pull
+
+    async def slow(engine: Engine, *wanted: Any, **how: Any) -> Any:
+        begun.append(engine)
+        await asyncio.sleep(0.5)
+        return await pull(engine, *wanted, **how)
+
+    async def story() -> None:
+        async with aio.connect(cluster.endpoints, timeout=30) as client:
+            await client.model("slow", {"w": (2,)}, optimizer=paramserver.sgd(1.0), rank=0, initial={"w": np.ones(2)})
+            monkeypatch.setattr(Engine, "pull", slow)
+            client._client._calls.timeout_s = 0.1
+            assert (await anext(aio.Subscriber(client, "slow").follow())).version == 0
+            client._client._calls.timeout_s = 30
+
+    asyncio.run(story())
+    assert len(begun) == 1, "it was broken off and begun anew"
+
+
+@pytest.mark.timeout(120)
+def test_the_lag_is_known_after_a_checkpoint_was_loaded(cluster: Cluster, tmp_path: Path) -> None:
+    with paramserver.connect(cluster.endpoints, timeout=30) as client:
+        client.model("again", {"w": (2,)}, optimizer=paramserver.sgd(1.0), rank=0, initial={"w": np.ones(2)}).close()
+        reader = paramserver.Subscriber(client, "again")
+        assert (reader.pull().epoch, reader.lag) == (1, 0)
+        client.save("again", tmp_path / "again.npz")
+        client.load(tmp_path / "again.npz")
+        assert reader.lag == 1
+        assert (reader.pull().epoch, reader.lag) == (2, 0)
 
 
 @pytest.mark.timeout(120)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import socket
 import ssl
 import subprocess
@@ -19,14 +18,15 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.admin import status
+from paramserver.admin import certificates, status
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 from paramserver.wire.channels import open_channel
+from paramserver.wire.frames import BlockFrame
 from paramserver.wire.tls import ENVIRONMENT, Tls, certificates_of
+from paramserver.worker.transport.pull_lanes import PullLane
 
-certificates = pytest.importorskip("paramserver.admin.certificates", reason="cryptography is not installed yet")
 HOST = "127.0.0.1"
 CLIENT = "client"
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
@@ -94,6 +94,21 @@ def test_training_goes_over_secured_lanes_with_the_same_bits(cluster: Cluster, f
     assert gauge(cluster, "peers_dropped_connection_not_secured") == 0
 
 
+def test_published_weights_come_over_secured_lanes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    came, real = [], PullLane.next
+
+    async def following(lane: PullLane) -> BlockFrame | None:
+        came.append(lane)
+        return await real(lane)
+
+    monkeypatch.setattr(PullLane, "next", following)
+    weights = np.random.default_rng(1).standard_normal(5_000_000, dtype=np.float32)
+    with paramserver.connect(cluster.endpoints) as client, paramserver.Publisher(client, "published") as publisher:
+        publisher.publish({"w": weights}, version=1)
+        assert np.array_equal(paramserver.Subscriber(client, "published").pull()["w"], weights)
+    assert came
+
+
 def test_every_port_of_a_server_asks_for_a_certificate(cluster: Cluster, folder: Path) -> None:
     """Also those that gRPC does not serve: for nodes among each other, and for lanes."""
     ports = listening(cluster.servers[1].pid)
@@ -116,27 +131,37 @@ def reply(connection: socket.socket) -> bytes:
         return b""
 
 
-def test_other_tools_are_served_and_refused(cluster: Cluster, folder: Path) -> None:
-    """`openssl s_client` and `curl` against the port of gRPC."""
-    if not (shutil.which("openssl") and shutil.which("curl")):
-        pytest.skip("needs openssl and curl")
-    address, shown = cluster.addresses[1], files(folder / "good", CLIENT)
+def test_others_are_served_with_a_certificate_alone(cluster: Cluster, folder: Path) -> None:
+    """Those that know nothing of gRPC: Python's own TLS, and a request written by hand."""
+    shown = files(folder / "good", CLIENT)
+    host, _, port = cluster.addresses[1].rpartition(":")
 
-    def said(*command: str) -> tuple[int, str]:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=60, check=False)
-        return done.returncode, (done.stdout + done.stderr).decode(errors="replace")
+    def told(context: ssl.SSLContext) -> bytes:
+        context.set_alpn_protocols(["h2"])
+        with socket.create_connection((host, int(port))) as connection:
+            with context.wrap_socket(connection, server_hostname=host) as secured:
+                assert secured.selected_alpn_protocol() == "h2"
+                secured.sendall(http2_request("/paramserver.v1.Admin/Nothing", cluster.addresses[1]))
+                answer = b""
+                while b"grpc-status" not in answer and (more := reply(secured)):
+                    answer += more
+                return answer
 
-    own = ("-cert", str(shown.cert), "-key", str(shown.key))
-    code, text = said("openssl", "s_client", "-connect", address, "-CAfile", str(shown.ca), "-alpn", "h2", *own)
-    assert (code, "ALPN protocol: h2" in text, "Verify return code: 0 (ok)" in text) == (0, True, True)
-    curl = ("curl", "-sS", "--http2", "-H", "content-type: application/grpc", "-H", "te: trailers", "-o", "/dev/null")
-    status = ("-X", "POST", "-D", "-", f"https://{address}/paramserver.v1.Admin/Nothing", "--cacert", str(shown.ca))
-    code, text = said(*curl, *status, "--cert", str(shown.cert), "--key", str(shown.key))
-    assert "grpc-status: 12" in text, "it was served: there is no such method"
-    code, text = said(*curl, *status)
-    assert (code != 0, "grpc-status" in text) == (True, False)
-    code, text = said(*curl, f"http://{address}/")
-    assert (code != 0, "grpc-status" in text) == (True, False)
+    context = ssl.create_default_context(cafile=shown.ca)
+    assert told(context) == b""
+    context.load_cert_chain(str(shown.cert), shown.key)
+    assert b"grpc-status\x0212" in told(context), "it was served: there is no such method"
+
+
+def http2_request(path: str, authority: str) -> bytes:
+    """A connection's first bytes, and a call without a message."""
+    fields = {":method": "POST", ":scheme": "https", ":path": path, ":authority": authority}
+    fields |= {"content-type": "application/grpc", "te": "trailers"}
+    words = [(name.encode(), value.encode()) for name, value in fields.items()]
+    headers = b"".join(b"\0%c%b%c%b" % (len(name), name, len(value), value) for name, value in words)
+    settings = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+    ends = 0x04 | 0x01  # of the headers, of the call
+    return b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings + bytes((0, 0, len(headers), 1, ends, 0, 0, 0, 1)) + headers
 
 
 def listening(pid: int) -> list[int]:

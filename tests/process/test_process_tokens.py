@@ -17,10 +17,12 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.admin import certificates
 from paramserver.admin.requests import Admin, Refused
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
+from paramserver.server.config import TOKEN_TRUST_MS_MIN
 from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.channels import open_channel
@@ -28,7 +30,6 @@ from paramserver.wire.tls import ACCESS_TOKEN, Tls, certificates_of
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
 
-certificates = pytest.importorskip("paramserver.admin.certificates", reason="cryptography is not installed yet")
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
 COLUMNS = ("reader", "worker", "admin", "node")
 ZEROS = {"w": np.zeros(10, np.float32)}
@@ -240,3 +241,34 @@ def test_a_stored_folder_with_tokens(folder: Path, tmp_path: Path) -> None:
     finally:
         server.kill()
         ports.close()
+
+
+@pytest.mark.timeout(180)
+def test_a_server_that_is_cut_off_honours_tokens_for_a_while_only(folder: Path, tmp_path: Path) -> None:
+    """Nobody could tell it that one was revoked."""
+    shown, path = files(folder, CLIENT), "/paramserver.v1.Admin/Status"
+    trust = ("--token-trust-ms", str(TOKEN_TRUST_MS_MIN))
+    options = ServerOptions(flags=(*SMALL.flags, *flags(files(folder, HOST)), *trust), environment={ACCESS_TOKEN: ""})
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in (environment(shown) | {ACCESS_TOKEN: ""}).items():
+            patch.setenv(name, value)
+        with Cluster(folder=tmp_path / "cluster", options=options) as cut:
+            cut.await_leaders(range(4))
+            shown = replace(shown, access_token=admin(cut).create_token("admin")[0])
+            patch.setenv(ACCESS_TOKEN, shown.access_token)
+            with open_channel(cut.addresses[1], (), certificates_of(shown)) as channel:
+                call: Any = channel.unary_unary(path)
+                cut.kill(2)
+                cut.kill(3)
+                call(b"", timeout=10)
+
+                def cause() -> str | None:
+                    try:
+                        call(b"", timeout=10)
+                    except grpc.RpcError as error:
+                        return str(error.details())  # type: ignore[attr-defined]
+                    return None
+
+                assert "cannot tell whether the token holds" in cut.wait_for(cause, "its end", 120, poll_s=0.5)
+                cut.restart(2)
+                cut.wait_for(lambda: cause() is None, "word from the others", 60, poll_s=0.5)

@@ -24,7 +24,7 @@ def clusters() -> Iterator[dict[str, Cluster]]:
 
 
 def command(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*PARAMSERVER, *words], capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run([*PARAMSERVER, *words], capture_output=True, text=True, check=False)
 
 
 @pytest.mark.parametrize("words", ["status", "model delete m", "node remove 1", "group show 1"])

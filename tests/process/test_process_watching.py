@@ -127,7 +127,7 @@ def test_bad_requests_get_a_quick_refusal(cluster: Cluster) -> None:
 
 def health(cluster: Cluster, *flags: str) -> tuple[int, str]:
     command = [*PARAMSERVER, "health", "--servers", cluster.endpoints, *flags]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True)
     return done.returncode, done.stdout
 
 

@@ -37,7 +37,6 @@ def test_hash_seeds_of_the_process_change_nothing() -> None:
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             stdout=subprocess.PIPE,
             text=True,
-            timeout=60,
             check=True,
         )
         hashes.append(done.stdout)

@@ -16,7 +16,6 @@ def test_it_measures_both_ways(tmp_path: Path) -> None:
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=100,
     )
     assert ran.returncode == 0, ran.stderr
     found = json.loads(out.read_text())

@@ -7,6 +7,7 @@ import pytest
 
 from benchmarks import commit
 from benchmarks.commits import peer_etcd, report, wire
+from benchmarks.commits.client import Window
 from benchmarks.commits.cluster import Servers, load
 from benchmarks.commits.report import MIB
 
@@ -34,6 +35,16 @@ def test_its_quick_slice_measures_commits_kills_transfers_and_idle_groups_and_ju
     assert {"kills_median_ms", "kills_worst_ms", "transfers_median_ms", "idle_percent"} <= set(measured)
     assert all(target["met"] in (True, False) for target in measured.values())
     assert report.table(json.loads(json.dumps(result)))
+
+
+def test_a_measurement_waits_for_its_first_answer() -> None:
+    """On a busy machine a command may take longer than the whole measurement."""
+    window = Window(warm_up_s=0.0, seconds=1.0)
+    late_s = window.begin_s + 5
+    assert not window.over(late_s)
+    window.answered(window.begin_s, late_s)
+    assert window.over(late_s)
+    assert (window.result(100)["operations"], window.result(100)["ops_per_s"]) == (1, 0.2)
 
 
 def test_all_nodes_apply_what_was_acknowledged(tmp_path: Path) -> None:

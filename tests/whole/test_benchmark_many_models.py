@@ -12,7 +12,7 @@ def test_it_measures_every_call_over_all_models(tmp_path: Path) -> None:
     out = tmp_path / "found.json"
     flags = ["--models", "10", "--failovers", "1", "--idle-s", "0.5", "--out", str(out)]
     ran = subprocess.run(
-        [sys.executable, "-m", "benchmarks.many_models", *flags], cwd=ROOT, capture_output=True, text=True, timeout=110
+        [sys.executable, "-m", "benchmarks.many_models", *flags], cwd=ROOT, capture_output=True, text=True
     )
     assert ran.returncode == 0, ran.stderr
     found = json.loads(out.read_text())

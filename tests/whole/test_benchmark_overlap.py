@@ -11,9 +11,7 @@ ROOT = Path(__file__).parents[2]
 def test_it_measures_all_ways(tmp_path: Path) -> None:
     out = tmp_path / "found.json"
     flags = ["--model-mb", "1", "--layers", "4", "--rounds", "3", "--warm-up", "1", "--out", str(out)]
-    ran = subprocess.run(
-        [sys.executable, "-m", "benchmarks.overlap", *flags], cwd=ROOT, capture_output=True, text=True, timeout=100
-    )
+    ran = subprocess.run([sys.executable, "-m", "benchmarks.overlap", *flags], cwd=ROOT, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr
     found = json.loads(out.read_text())
     assert found["rounds"] == 3

@@ -16,8 +16,8 @@ from paramserver.lab.chaos.result import from_json
 from paramserver.lab.chaos.suites import SLICE
 from paramserver.lab.processes import tied
 
+PLAN = {"version": 1, "margin": 3, "rest_s": [0.3, 0.5], "baseline_s": 1.0, "hang_s": 60.0}
 COMMAND = (sys.executable, "-m", "paramserver", "chaos", "run", "--suite", "slice")
-RUN_S = 170.0
 
 
 def started(folder: Path) -> list[str]:
@@ -38,7 +38,7 @@ def test_the_slice_loses_doubles_and_hangs_nothing(tmp_path: Path) -> None:
     out = tmp_path / "out"
     done = subprocess.run(
         tied([*COMMAND, "--seed", "1", "--json", "--out", str(out)]),
-        capture_output=True, text=True, timeout=RUN_S, check=False,
+        capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-3000:]
     last = json.loads(done.stdout.splitlines()[-1])
@@ -64,6 +64,19 @@ def test_the_slice_loses_doubles_and_hangs_nothing(tmp_path: Path) -> None:
     assert started(tmp_path) == []
 
 
+@pytest.mark.timeout(180)
+def test_workers_of_an_elastic_model_die_for_good_and_come(tmp_path: Path) -> None:
+    kinds = ("kill_worker_for_good", "join_worker")
+    plan = tmp_path / "plan.json"
+    plan.write_text(json.dumps({**PLAN, "faults": [{"kind": kind} for kind in kinds]}))
+    command = (sys.executable, "-m", "paramserver", "chaos", "run", "--plan", str(plan), "--seed", "1", "--json")
+    done = subprocess.run(tied(command), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+    last = json.loads(done.stdout.splitlines()[-1])
+    assert (last["faults"], last["invalid"], last["hangs"]) == (2, 0, 0)
+    assert {kind: last["stall_ms"][kind]["n"] for kind in kinds} == dict.fromkeys(kinds, 1)
+
+
 @pytest.mark.timeout(120)
 def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     running = subprocess.Popen(
@@ -73,7 +86,7 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     assert running.stdout is not None
     assert "Z stage processes: 3 servers" in running.stdout.readline()
     running.send_signal(signal.SIGINT)
-    _, said = running.communicate(timeout=100)
+    _, said = running.communicate()
     assert running.returncode == 130, said
     assert said.strip().splitlines()[-1] == "interrupted"
     assert list(tmp_path.iterdir()) == []

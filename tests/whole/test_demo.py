@@ -143,7 +143,7 @@ def test_interrupted_it_leaves_nothing_behind(tmp_path: Path) -> None:
         while "servers are ready" not in (line := process.stdout.readline()):
             assert line, "it ended before its servers were ready"
         process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=20)
+        _, errors = process.communicate()
     assert process.returncode == 130, errors
     assert "Traceback" not in errors
     assert list(tmp_path.iterdir()) == []

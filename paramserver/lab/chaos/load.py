@@ -18,6 +18,7 @@ from paramserver.lab.chaos.observed import Digests, ErrorSeen, Observed, Read, R
 from paramserver.lab.chaos.plan import Plan
 from paramserver.lab.cluster import Cluster, WorkerOptions, record_file
 from paramserver.lab.errors import LabError
+from paramserver.lab.patience import Patience
 from paramserver.lab.processes import Child
 
 DIGITS = "digits"
@@ -149,13 +150,13 @@ class Load:
 
     def await_steps(self, count: int, since_s: float, timeout_s: float) -> bool:
         """Until every rank has completed so many steps since then; False when that took too long. Raises as `check`."""
-        deadline = time.monotonic() + timeout_s
+        patience = Patience(timeout_s)
         while True:
             self.check()
             self.look()
             if all(one.seen.count(since_s) >= count for one in self.ranks):
                 return True
-            if time.monotonic() > deadline:
+            if patience.over:
                 return False
             time.sleep(POLL_S)
 

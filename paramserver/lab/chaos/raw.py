@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.admin.status import CHANNEL_OPTIONS
+from paramserver.lab.patience import Patience
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.channels import open_channel
@@ -66,9 +67,9 @@ class Model:
         self.describe()
 
     def describe(self) -> None:
-        deadline = time.monotonic() + DESCRIBE_S
+        patience = Patience(DESCRIBE_S)
         said = "nobody was asked"
-        while time.monotonic() < deadline:
+        while not patience.over:
             for node in tuple(self.nodes.addresses):
                 stub: Any = services.CatalogueStub(self.nodes.channel(node))
                 try:

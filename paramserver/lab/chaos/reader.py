@@ -19,6 +19,7 @@ import paramserver
 from paramserver.lab.chaos import counting, raw
 from paramserver.lab.chaos.counting import Array
 from paramserver.lab.chaos.lines import Lines, LineTail
+from paramserver.lab.patience import Patience
 from paramserver.wire.checksum import digest
 from paramserver.worker.errors import NotFound, ParameterServerError, Unavailable
 from paramserver.worker.model import Model
@@ -165,12 +166,12 @@ class Probe:
 
 def existing(client: paramserver.Client, name: str) -> Model:
     """Opened for reading, once somebody has made it."""
-    deadline = time.monotonic() + CONNECT_S
+    patience = Patience(CONNECT_S)
     while True:
         try:
             return client.model(name, timeout=CONNECT_S)
         except (NotFound, Unavailable):
-            if time.monotonic() > deadline:
+            if patience.over:
                 raise
             time.sleep(0.05)
 

@@ -22,7 +22,6 @@ from paramserver.lab.errors import LabError
 from paramserver.lab.processes import tied
 
 ONE_THREAD = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-S_PER_STEP_MAX = 0.05
 
 
 def digests(seed: int, ranks: int, versions: Iterable[int], network: str = "mlp") -> Mapping[int, tuple[str, ...]]:
@@ -45,7 +44,6 @@ def _computed(seed: int, ranks: int, versions: set[int], network: str) -> dict[i
         capture_output=True,
         text=True,
         env={**os.environ, **ONE_THREAD},
-        timeout=60.0 + S_PER_STEP_MAX * max(versions),
         check=False,
     )
     if done.returncode != 0:

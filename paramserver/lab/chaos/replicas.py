@@ -14,6 +14,7 @@ from paramserver.lab.chaos import counting, raw
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
 from paramserver.lab.chaos.observed import Counted, Digests
 from paramserver.lab.cluster import Cluster
+from paramserver.lab.patience import Patience
 from paramserver.wire.checksum import digest
 
 CALL_S = 10.0
@@ -98,9 +99,9 @@ class Replicas:
 
     def _answers(self, groups: Iterable[int]) -> tuple[status.Answer, ...]:
         """What all nodes say, once each group has a leader: after a fault an election may be under way."""
-        until_s = time.monotonic() + ELECTION_S
+        patience = Patience(ELECTION_S)
         while True:
             answers = self._cluster.statuses()
-            if all(status.leader_of(answers, group) for group in groups) or time.monotonic() > until_s:
+            if all(status.leader_of(answers, group) for group in groups) or patience.over:
                 return answers
             time.sleep(POLL_S)

@@ -20,6 +20,7 @@ from paramserver.lab.chaos.load import DIGITS, Load
 from paramserver.lab.cluster import CATALOGUE_GROUP, WAITING, Cluster
 from paramserver.lab.errors import DeadlinePassed, Died, LabError
 from paramserver.lab.final import find_model
+from paramserver.lab.patience import Patience
 
 T = TypeVar("T")
 BEHIND_MAX = 20
@@ -137,12 +138,12 @@ class Scene:
 
     def insist(self, **fields: Any) -> None:
         """`wish`, again while it is refused: a node that was just struck has to answer first."""
-        deadline = time.monotonic() + CHANGE_S
+        patience = Patience(CHANGE_S)
         while True:
             try:
                 self.wish(**fields)
             except LabError:
-                if time.monotonic() > deadline:
+                if patience.over:
                     raise
                 time.sleep(POLL_S)
             else:
@@ -185,14 +186,14 @@ class Scene:
     def await_whole(self, timeout_s: float) -> None:
         """All servers up; every group led, every replica of it running, caught up and trusted. Raises DeadlinePassed
         with what is missing, and Died at once when a server has ended: nobody starts it again meanwhile."""
-        deadline = time.monotonic() + timeout_s
+        patience = Patience(timeout_s)
         while True:
             if ended := self._ended():
                 raise Died(f"not whole again: {ended}", "see its log")
             missing = self.not_whole()
             if not missing:
                 return
-            if time.monotonic() > deadline:
+            if patience.over:
                 raise DeadlinePassed(f"not whole again within {timeout_s:g} s: {missing}", "see the servers' logs")
             time.sleep(POLL_S)
 

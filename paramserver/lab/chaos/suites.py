@@ -1,6 +1,6 @@
 """The built-in suites.
 
-`slice`: in every run of the tests, 45 s, also on a machine that is busy with others. `quick`: each kind once, three
+`slice`: in every run of the tests, 45 s, also on a machine that is busy with others. `quick`: each kind once, a few
 minutes on two cores. `full`: each kind many times, more than 500 faults. `soak`: everything on one cluster, for as long
 as one likes.
 """

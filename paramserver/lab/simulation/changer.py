@@ -22,7 +22,7 @@ from paramserver.wire.spec import float32
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.checkpoint.save import Saver
-from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
 from paramserver.worker.cluster.discovery import Discovery
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
@@ -52,9 +52,11 @@ CHANGES_AFTER = 3
 class SimulatedChanger:
     name = "changer"
 
-    def __init__(self, system: SystemLoad, *, keeping: bool = False) -> None:
-        """`keeping`: it loads what it saved, too, and deletes the model now and then."""
+    def __init__(self, system: SystemLoad, *, keeping: bool = False, cutting: bool = False) -> None:
+        """`keeping`: it loads what it saved, too, and deletes the model now and then. `cutting`: it takes cuts of
+        everything."""
         self._keeping = keeping
+        self._cutting = cutting
         self._file: tuple[Checkpoint, Training] | None = None
         """On its disk: what it saved last, and of which run."""
         self.life = 0
@@ -127,7 +129,10 @@ class SimulatedChanger:
             if self._keeping:
                 model = await self._model(catalogue)
                 kind = self._random.choice((kind, *KEEPS))
-            if kind == LOAD and self._file is not None:
+            if self._cutting and self._random.randrange(2):
+                saver = Saver(network=network, cluster=cluster, routes=routes, catalogue=catalogue, replicas=None)
+                await self._cut(saver, catalogue)
+            elif kind == LOAD and self._file is not None:
                 loader = Loader(network=network, cluster=cluster, routes=routes, catalogue=catalogue)
                 await self._load(loader, *self._file)
             elif kind == DELETE:
@@ -194,6 +199,40 @@ class SimulatedChanger:
             system.cluster.trace.add(self.name, f"could not save: {refused.cause}")
             system.cluster.counts["save refused"] += 1
             return
+        self._check(saver, saved, wanted)
+
+    async def _cut(self, saver: Saver, catalogue: Catalogue) -> None:
+        """All groups have to have stood still together: then none of them was past the version that is in the cut."""
+        system, cluster = self._system, self._system.cluster
+        cluster.trace.add(self.name, "takes a cut")
+        before = system.course(1).steps_seen(cluster.scheduler.now_us)
+        try:
+            async with asyncio.timeout(SAVE_S):
+                found = [one for one in (await catalogue.cut()).models if one.pin]
+                cluster.counts["cuts"] += 1
+                for one in found:
+                    model = await catalogue.describe(model=one.model.model)
+                    highest = system.highest_at_pin[model.model, one.pin]
+                    if highest > one.step or one.step < before:
+                        raise Violated(
+                            f"{self.name} got a cut at version {one.step} of model {model.model}, of which {before} "
+                            f"was seen before, and {highest} was there meanwhile"
+                        )
+                    rates = model.rates
+
+                    async def known(rates: tuple[tuple[int, float], ...] = rates) -> tuple[tuple[int, float], ...]:
+                        return rates
+
+                    pin = PinGrant(one.pin, one.step, system.lease_ms)
+                    self._check(saver, await saver.read(model, pin, lambda _done, _total: None, known), None)
+        except TimeoutError:
+            cluster.counts["cut given up"] += 1
+        except (FailedPrecondition, NotFound) as refused:
+            cluster.trace.add(self.name, f"got no cut: {refused.cause}")
+            cluster.counts["cut refused"] += 1
+
+    def _check(self, saver: Saver, saved: Checkpoint, wanted: int | None) -> None:
+        system = self._system
         system.cluster.trace.add(self.name, f"saved version {saved.step}")
         system.cluster.counts["model saved"] += 1
         if saver.model is None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -62,7 +62,7 @@ class PublishingLoad(SystemLoad):
     def __init__(self, *, seed: int, load_ms: int) -> None:
         super().__init__(seed=seed, load_ms=load_ms)
         self._visited = False
-        self._clients: list[_Client] = []
+        self._clients: list[SimulatedClient] = []
         self.contents: dict[str, tuple[str, int]] = {}
         """Digest -> who offered it, and the version."""
         self.sessions: dict[int, str] = {}
@@ -75,12 +75,12 @@ class PublishingLoad(SystemLoad):
 
     def begin(self, cluster: Cluster) -> None:
         super().begin(cluster)
-        self._clients = [
-            *(_Publisher(self, at) for at in range(PUBLISHERS)),
-            *(_Reader(self, at) for at in range(READERS)),
-        ]
+        self._clients = [*self.publishers(), *(Reader(self, at) for at in range(READERS))]
         for client in self._clients:
             cluster.scheduler.after(100 * MS, client.start)
+
+    def publishers(self) -> Sequence[SimulatedClient]:
+        return [_Publisher(self, at) for at in range(PUBLISHERS)]
 
     def heal(self) -> None:
         super().heal()
@@ -92,7 +92,7 @@ class PublishingLoad(SystemLoad):
     def _to_publish(self) -> bool:
         if self.goal is None or self._some_away:
             return False
-        behind = any(client.seen < self.newest for client in self._clients if isinstance(client, _Reader))
+        behind = any(client.seen < self.newest for client in self._clients if isinstance(client, Reader))
         return self.cluster.counts["versions published"] < self.goal or behind
 
     def waits_for(self) -> str:
@@ -102,7 +102,7 @@ class PublishingLoad(SystemLoad):
         if model.spec.mode is not Mode.PUBLISHED:
             super().decided(model)
             return
-        if not model.published:
+        if not model.published or model.spec.name != NAME:
             return
         one = model.published[-1]
         head = (one.epoch, one.version)
@@ -112,24 +112,30 @@ class PublishingLoad(SystemLoad):
             raise Violated(f"the newest version went from {self.heads[-1]} back to {head}")
         before = self.heads[-1] if self.heads else head
         self.heads.append(head)
+        self.cluster.trace.add("group 0", f"makes {head} the newest")
+        self.check_decided(model, one.epoch == before[0])
+
+    def check_decided(self, model: Model, went_on: bool) -> None:
+        """The newest version of `model`. `went_on`: it was published, not gone back to."""
+        one = model.published[-1]
         who, version = self.contents[one.digest.hex()]
         if version != one.version:
             raise Violated(f"version {one.version} has the weights of {version}")
         holder = self.sessions.get(model.leases[0].session)
-        if holder != who and one.epoch == before[0]:
+        if holder != who and went_on:
             raise Violated(f"version {one.version} comes from {who}, and {holder} is the publisher")
-        self.cluster.trace.add("group 0", f"makes {head} of {who} the newest")
+
+    def check_read(self, weights: Weights) -> None:
+        who, version = self.contents.get(weights.digest, ("nobody", -1))
+        text = weights["w"].tobytes()
+        if version != weights.version or weights["version"] != version or text != text[: len(text) // 400] * 400:
+            raise Violated(f"a reader got weights of {who}, version {version}, as version {weights.version}")
 
     def _check_catalogue(self, node: NodeId, machine: CatalogueMachine) -> None:
-        published = machine.named(NAME)
-        kept = {number for one in published.published for number in one.models} if published is not None else set()
-        for model in machine.models.values():
-            if (
-                model.spec.mode is Mode.PUBLISHED
-                and not model.loading
-                and model != published
-                and model.model not in kept
-            ):
+        models = machine.models.values()
+        kept = {number for model in models for one in model.published for number in one.models}
+        for model in models:
+            if model.holds_version and not model.loading and model.model not in kept:
                 raise Violated(f"node {node}: group 0 keeps {model.spec.name!r}, which nobody can read")
 
     def _check_shard(self, node: NodeId, machine: ShardMachine, steps: int, course: object) -> None:
@@ -141,7 +147,7 @@ class PublishingLoad(SystemLoad):
             client.close()
 
 
-class _Client:
+class SimulatedClient:
     """One process that dies and starts again with its session."""
 
     def __init__(self, load: PublishingLoad, name: str) -> None:
@@ -202,7 +208,7 @@ class _Client:
         await asyncio.sleep(between(self.random, milliseconds) * MS / 1_000_000)
 
 
-class _Publisher(_Client):
+class _Publisher(SimulatedClient):
     def __init__(self, load: PublishingLoad, number: int) -> None:
         super().__init__(load, f"publisher {number}")
         self._made = 0
@@ -259,7 +265,7 @@ class _Publisher(_Client):
         self.load.newest = max(self.load.newest, one)
 
 
-class _Reader(_Client):
+class Reader(SimulatedClient):
     def __init__(self, load: PublishingLoad, number: int) -> None:
         super().__init__(load, f"reader {number}")
         self.seen = NOTHING
@@ -287,10 +293,7 @@ class _Reader(_Client):
         one = (weights.epoch, weights.version)
         if one < max(least, self.seen):
             raise Violated(f"{self.name} got version {one} after {max(least, self.seen)}")
-        who, version = self.load.contents.get(weights.digest, ("nobody", -1))
-        text = weights["w"].tobytes()
-        if version != weights.version or weights["version"] != version or text != text[: len(text) // 400] * 400:
-            raise Violated(f"{self.name} got weights of {who}, version {version}, as version {one}")
+        self.load.check_read(weights)
         self.seen = one
         self.load.cluster.counts["versions read"] += 1
 

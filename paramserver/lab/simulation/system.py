@@ -70,11 +70,13 @@ class SystemLoad:
         reshaped: bool = False,
         changing: bool = False,
         keeping: bool = False,
+        cutting: bool = False,
         mode: Mode = Mode.FIXED,
     ) -> None:
-        """`reshaped`: an operator moves replicas meanwhile; `changing`: somebody changes the learning rate; `keeping`:
-        and loads what was saved, and deletes the model. In another `mode` workers come and go, and the others go on.
-        With none of all that a client of another cluster asks for models."""
+        """`reshaped`: an operator moves replicas meanwhile; `changing`: somebody changes the learning rate;
+        `keeping`: and loads what was saved, and deletes the model; `cutting`: and takes cuts of everything. In
+        another `mode` workers come and go, and the others go on. With none of all that a client of another
+        cluster asks for models."""
         source = stream(seed, "training")
         spec = draw_spec(source)
         elastic = mode is not Mode.FIXED
@@ -94,10 +96,13 @@ class SystemLoad:
         self._workers: list[SimulatedWorker] = []
         self._reshaped = reshaped
         self._operator: SimulatedOperator | None = None
-        self._changing = changing or keeping
+        self._changing = changing or keeping or cutting
+        self._cutting = cutting
+        self.highest_at_pin: dict[tuple[int, int], int] = {}
+        """By model and number of the pin: the highest version of any block anywhere when group 0 decided it."""
         self.comes_and_goes = keeping
         self._changer: SimulatedChanger | None = None
-        self._visited = not (reshaped or changing or keeping or elastic)
+        self._visited = not (reshaped or self._changing or elastic)
         self._outsider: SimulatedOutsider | None = None
         self._pinned: set[tuple[int, int, int]] = set()
         self._courses: dict[int, Course] = {}
@@ -143,7 +148,7 @@ class SystemLoad:
             self._operator = SimulatedOperator(self, list(cluster.nodes), [spec.group for spec in cluster.groups])
             self._operator.start()
         if self._changing:
-            self._changer = SimulatedChanger(self, keeping=self.comes_and_goes)
+            self._changer = SimulatedChanger(self, keeping=self.comes_and_goes, cutting=self._cutting)
             cluster.scheduler.after(100 * MS, self._changer.start)
         if self._visited:
             self._outsider = SimulatedOutsider(self, list(cluster.nodes), self.training.spec)
@@ -319,6 +324,11 @@ class SystemLoad:
         for server in self._all_servers:
             server.loop.close()
 
+    def _highest(self, model: int) -> int:
+        """Version of any block on any node that runs."""
+        machines = [leader._machine for server in self._servers.values() for leader in server.shards.values()]
+        return max((one.shards[model].highest_version for one in machines if model in one.shards), default=0)
+
     # --- for its parts -----------------------------------------------------------------------------------------------
 
     def service(self, node: NodeId) -> Service | None:
@@ -339,6 +349,8 @@ class SystemLoad:
     def decided(self, model: Model) -> None:
         if model.pinned is not None:
             self._pinned.add((model.model, model.pinned.number, model.pinned.stage))
+            if (model.model, model.pinned.number) not in self.highest_at_pin:
+                self.highest_at_pin[model.model, model.pinned.number] = self._highest(model.model)
         course = self._courses.get(model.model)
         if course is None:
             course = self._courses[model.model] = Course(self.cluster, model, self._run_of(model))
@@ -390,11 +402,18 @@ def draw_system_case(seed: int, *, nodes: int | None = None) -> Case:
 
 
 def run_system_case(
-    case: Case, *, reshaped: bool = False, changing: bool = False, keeping: bool = False, mode: Mode = Mode.FIXED
+    case: Case,
+    *,
+    reshaped: bool = False,
+    changing: bool = False,
+    keeping: bool = False,
+    cutting: bool = False,
+    mode: Mode = Mode.FIXED,
 ) -> Report:
     """The same case gives the same report, trace hash included. `reshaped`: one of the nodes begins with nothing, and
     an operator moves replicas, drains and replaces nodes and hands leaderships over, through all faults. `changing`:
-    somebody changes the learning rate, through all the faults; `keeping`: and loads and deletes the model.
+    somebody changes the learning rate, through all the faults; `keeping`: and loads and deletes the model; `cutting`:
+    and takes cuts of everything.
     In another `mode` workers come and go, and the others go on."""
     load = SystemLoad(
         seed=case.seed,
@@ -402,6 +421,7 @@ def run_system_case(
         reshaped=reshaped,
         changing=changing,
         keeping=keeping,
+        cutting=cutting,
         mode=mode,
     )
     return run_load(case, load, spare=reshaped)
@@ -439,6 +459,11 @@ def run_reshaped_seed(seed: int) -> Report:
 def run_changing_seed(seed: int) -> Report:
     """Bootstrap and train under faults, while somebody changes the model."""
     return run_system_case(draw_system_case(seed), changing=True)
+
+
+def run_cutting_seed(seed: int) -> Report:
+    """Bootstrap and train under faults, while somebody takes cuts of everything, and changes the learning rate."""
+    return run_system_case(draw_system_case(seed), cutting=True)
 
 
 def run_keeping_seed(seed: int) -> Report:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.pushpull.trees import MALLOC, Tree
+from paramserver.lab.patience import Patience
 
 # The kernel counts CPU time in ticks: less than some of them may count as none.
 BUSY = "sum(range(5_000_000)); "
@@ -19,8 +20,8 @@ def state(pid: int) -> str:
 
 
 def awaited(tree: Tree, states: str, count: int) -> list[int]:
-    deadline_s = time.monotonic() + 30
-    while time.monotonic() < deadline_s:
+    patience = Patience(30)
+    while not patience.over:
         pids = tree.pids()
         if len(pids) == count and all(state(pid) in states for pid in pids):
             return pids
@@ -46,7 +47,7 @@ def test_a_tree_is_stopped_and_goes_on_whole_and_others_are_left_alone() -> None
         assert tree.cpu_s() > 0
     finally:
         for process in running:
-            process.communicate(timeout=30)
+            process.communicate()
     assert tree.pids() == []
 
 

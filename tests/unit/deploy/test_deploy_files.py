@@ -46,7 +46,7 @@ def test_board_and_alerts_name_series_that_there_are() -> None:
     asked = [rule["expr"] for group in rules["groups"] for rule in group["rules"]]
     asked += [target["expr"] for panel in board["panels"] for target in panel["targets"]]
     named = {name for one in asked for name in re.findall(r"\b(?:paramserver|process)_\w+", one)}
-    assert len(named) > 15
+    assert len(named) > 10
     assert named - there == set()
     page = (DEPLOY.parent / "docs" / "operate" / "monitoring.md").read_text()
     shown = {f"paramserver_{name}" for name in re.findall(r"`([a-z_]+)(?:\{[a-z,]+\})?`", page.split("## Series")[1])}

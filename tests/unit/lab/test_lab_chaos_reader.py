@@ -25,7 +25,7 @@ def test_a_thread_that_breaks_ends_the_probe(tmp_path: object) -> None:
     words = ["--servers", "127.0.0.1:1", "--nodes", f"{tmp_path}/nodes", "--record", f"{tmp_path}/record"]
     words += ["--counted", f"{tmp_path}/counted", "--pace-ms", "1", "--raw-pace-ms", "1", "--digests-ms", "1"]
     done = subprocess.run(
-        [sys.executable, "-c", BROKEN, *words], capture_output=True, text=True, timeout=25, check=False
+        [sys.executable, "-c", BROKEN, *words], capture_output=True, text=True, check=False
     )  # fmt: skip
     assert done.returncode == 1
     assert "nobody caught this" in done.stderr

@@ -14,6 +14,7 @@ from paramserver.lab.errors import LabError
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.conditions import Condition
 from paramserver.lab.links.control import Links
+from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 
 SOON_S = 5.0
@@ -161,14 +162,10 @@ def test_an_end_is_passed_on_as_an_end_and_a_reset_as_a_reset(ends: Ends) -> Non
 
 
 def test_who_dials_a_node_that_is_away_is_reset(ends: Ends) -> None:
-    gone = socket.create_server(("127.0.0.1", 0))
-    port = gone.getsockname()[1]
-    gone.close()
-    holder = socket.create_server(("127.0.0.1", 0))
-    listen = address_of(holder)
-    holder.close()
-    ends.links.ask({"op": "add", "from": 1, "to": 9, "listen": listen, "target": f"127.0.0.1:{port}"})
-    assert refused(lambda: socket.create_connection(("127.0.0.1", int(listen.rpartition(":")[2])), SOON_S))
+    with ReservedPorts(2) as ports:
+        listen, gone = (f"{ports.host}:{number}" for number in ports.numbers)
+        ends.links.ask({"op": "add", "from": 1, "to": 9, "listen": listen, "target": gone})
+        assert refused(lambda: socket.create_connection((ports.host, ports.numbers[0]), SOON_S))
 
 
 def test_what_was_dropped_is_delivered_when_the_link_heals_as_tcp_would(ends: Ends) -> None:
@@ -263,13 +260,15 @@ def test_delay_delays_each_way_by_itself_and_keeps_the_order(ends: Ends) -> None
 def test_delay_is_the_one_that_was_asked_for(ends: Ends) -> None:
     near, far = ends.dial()
     ends.links.between(1, 2).delay(500)
-    took = []
-    for _ in range(3):
+    for _ in range(20):  # On a busy machine one may take longer for another reason.
         started_s = time.monotonic()
         near.sendall(b"x")
         receive(far, 1)
-        took.append(time.monotonic() - started_s)
-    assert 0.5 <= min(took) < 1.0, "not twice"
+        took_s = time.monotonic() - started_s
+        assert took_s >= 0.5
+        if took_s < 1.0:
+            return
+    pytest.fail("it is always delayed twice")
 
 
 def test_a_rate_limit_is_kept_and_felt(ends: Ends) -> None:
@@ -278,7 +277,7 @@ def test_a_rate_limit_is_kept_and_felt(ends: Ends) -> None:
     started_s = time.monotonic()
     near.sendall(bytes(300_000))
     receive(far, 300_000)
-    assert 0.25 <= time.monotonic() - started_s < 10
+    assert time.monotonic() - started_s >= 0.25
 
 
 def test_loss_delays_by_retransmissions_and_breaks_the_connection_when_nothing_gets_through(ends: Ends) -> None:

@@ -26,7 +26,6 @@ def test_a_process_in_a_session_of_its_own_yields_to_those_of_other_sessions() -
         capture_output=True,
         text=True,
         check=True,
-        timeout=30,
         cwd=Path(__file__).parents[3],
     )
     assert told.stdout.split() == ["{19}", "19"]

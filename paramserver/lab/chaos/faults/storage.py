@@ -11,6 +11,7 @@ from paramserver.lab.chaos.kinds import Injection, fault
 from paramserver.lab.chaos.scene import REPAIR_S, Draw, Scene
 from paramserver.lab.cluster import WAITING
 from paramserver.lab.errors import LabError
+from paramserver.lab.patience import Patience
 
 REFUSED_S = 20.0
 SNAPSHOT_S = 30.0
@@ -68,8 +69,8 @@ def come_back(scene: Scene, node: int) -> None:
     empty folder, as docs/operate/disks.md has it."""
     server = scene.cluster.servers[node]
     server.start()
-    deadline = time.monotonic() + REPAIR_S
-    while time.monotonic() < deadline:
+    patience = Patience(REPAIR_S)
+    while not patience.over:
         if not server.running:
             scene.note(f"server {node} ended with {server.code}: {server.last_words().splitlines()[-1][:200]}")
             break

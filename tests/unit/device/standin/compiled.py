@@ -95,7 +95,7 @@ def library() -> ctypes.CDLL:
     with tempfile.TemporaryDirectory() as folder:
         source, made = Path(folder, "kernels.c"), Path(folder, "kernels.so")
         source.write_text(text)
-        ran = subprocess.run(["cc", *OPTIONS, "-o", made, source], capture_output=True, text=True, timeout=60)
+        ran = subprocess.run(["cc", *OPTIONS, "-o", made, source], capture_output=True, text=True)
         assert ran.returncode == 0, ran.stderr
         return ctypes.CDLL(str(made))
 

@@ -1,0 +1,136 @@
+"""Versions in parts, from processes that go back at different moments, on a simulated cluster under all faults.
+
+One of them decides to go back. The others hear of it later, and until then go on from what is gone. Owns these
+decisions. It checks that all parts of each version that a reader gets follow the same ones (P1 whole-versions); what
+holds for every version, `publishing` checks. Must not know: how versions are sent or read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import numpy as np
+
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.report import Report
+from paramserver.lab.simulation.publishing import (
+    AGAIN_MS,
+    NAME,
+    PAUSE_MS,
+    ROLLBACK_PERCENT,
+    TIMEOUT_S,
+    PublishingLoad,
+    SimulatedClient,
+)
+from paramserver.lab.simulation.system import draw_system_case, run_load
+from paramserver.server.catalogue.state import Model
+from paramserver.wire.spec import NonFinite
+from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTaken
+from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.contents import packed
+from paramserver.worker.publish.parts import PartPublishing
+from paramserver.worker.publish.publishing import Keep
+from paramserver.worker.publish.subscriber import Weights
+
+PARTS = 2
+DEAF_PERCENT = 60
+"""How often a process publishes without having asked whether to go back."""
+
+
+class PartsLoad(PublishingLoad):
+    def __init__(self, *, seed: int, load_ms: int) -> None:
+        super().__init__(seed=seed, load_ms=load_ms)
+        self.decisions: list[int] = []
+        """Versions to go back to, in this order."""
+        self.parts: list[_Part] = []
+
+    def publishers(self) -> Sequence[SimulatedClient]:
+        self.parts = [_Part(self, at) for at in range(PARTS)]
+        return self.parts
+
+    def check_decided(self, model: Model, went_on: bool) -> None:
+        """It is a list of parts: readers see what is in them."""
+
+    def check_read(self, weights: Weights) -> None:
+        found = {tuple(weights[f"made{part}"].tolist()) for part in range(PARTS)}
+        if len(found) != 1 or found.pop()[1] != weights.version:
+            made = [weights[f"made{part}"].tolist() for part in range(PARTS)]
+            raise Violated(f"version {weights.version} is mixed: its parts are of (rollbacks, version) {made}")
+
+
+class _Part(SimulatedClient):
+    """The process of one part, which computes the same again after it died."""
+
+    def __init__(self, load: PartsLoad, number: int) -> None:
+        super().__init__(load, f"publisher {number}")
+        self._parts_load = load
+        self._number = number
+        self.followed = 0
+        """How many decisions."""
+        self._version = 0
+
+    async def work(self, to: Connection) -> None:
+        counts = self.load.cluster.counts
+        while True:
+            publishing = PartPublishing(to, NAME, Keep(delta_from=0), self._number, PARTS)
+            try:
+                await publishing.open()
+                self._version = self.load.heads[-1][1] if self.load.heads else 0
+                await self._go_back(publishing)
+                while True:
+                    await self.pause(PAUSE_MS)
+                    await self._step(publishing)
+            except (RankTaken, NotFound):
+                counts["publishers refused"] += 1
+            await publishing.close()
+            await self.pause(AGAIN_MS)
+
+    async def _step(self, publishing: PartPublishing) -> None:
+        load, counts = self._parts_load, self.load.cluster.counts
+        if self.random.randrange(100) >= DEAF_PERCENT:
+            await self._go_back(publishing)
+        settled = load.goal is None and all(part.followed == len(load.decisions) for part in load.parts)
+        if settled and load.heads and self.random.randrange(100) < ROLLBACK_PERCENT:
+            load.decisions.append(load.heads[-2:][0][1])
+            await self._go_back(publishing)
+        version = self._version + 1
+        made = {f"made{self._number}": np.array([self.followed, version]), f"w{self._number}": np.full(900, version)}
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                published = await publishing.publish(lambda last: packed(made, None, NonFinite.REJECT, last), version)
+        except TimeoutError:
+            counts["publishing given up"] += 1
+        except RankTaken:
+            raise
+        except FailedPrecondition as refused:
+            counts["versions refused"] += 1
+            load.cluster.trace.add(self.name, f"is refused: {refused.cause}")
+            await self._go_back(publishing, again=True)
+        else:
+            self._version = version
+            load.newest = max(load.newest, (published.epoch, published.version))
+            counts["versions published"] += 1
+
+    async def _go_back(self, publishing: PartPublishing, *, again: bool = False) -> None:
+        """As was decided since. `again`: another process did so, perhaps for the same decision."""
+        load, counts = self._parts_load, self.load.cluster.counts
+        while load.decisions and (again or self.followed < len(load.decisions)):
+            number, to = len(load.decisions), load.decisions[-1]
+            try:
+                async with asyncio.timeout(TIMEOUT_S):
+                    await publishing.roll_back(to)
+            except TimeoutError:
+                counts["rollbacks given up"] += 1
+            except Gone:
+                load.decisions[-1] = load.heads[-1][1]
+                await self.pause(PAUSE_MS)
+            else:
+                self.followed, self._version, again = number, to, False
+                counts["versions rolled back"] += 1
+
+
+def run_parts_seed(seed: int) -> Report:
+    """Bootstrap, train, publish in parts and follow under faults."""
+    case = draw_system_case(seed)
+    return run_load(case, PartsLoad(seed=seed, load_ms=case.options.load_ms))

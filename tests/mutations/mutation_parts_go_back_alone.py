@@ -1,0 +1,26 @@
+"""A rollback of one part leaves the others as they are, and those who publish them know nothing of it."""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+import pytest
+
+from paramserver.server.catalogue import publishing
+from paramserver.server.catalogue.commands import RollBack
+from paramserver.server.catalogue.sessions import Answer
+from paramserver.server.catalogue.state import Model, SessionId
+
+NAME = "parts_go_back_alone"
+HAZARD = "37: in the form of a version with parts from before and after a rollback (P1)"
+CAUGHT_BY = [
+    "tests/unit/catalogue/test_catalogue_parts.py::test_all_parts_go_back_with_the_first_call",
+    "tests/simulation/test_simulation_publishing_parts.py::test_all_parts_of_a_version_follow_the_same_one",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    def alone(_: Iterable[Model], model: Model, command: RollBack, session: SessionId) -> tuple[Model, ...] | Answer:
+        rolled = publishing.roll_back(model, command, session)
+        return rolled if isinstance(rolled, Answer) else (replace(model, published=rolled),)
+
+    monkeypatch.setattr(publishing, "roll_back_together", alone)

@@ -1,0 +1,174 @@
+"""A backup is of one moment: no effect is in it without its cause, while training goes on."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.admin import backup, backup_folder
+from paramserver.admin.cut import Cut
+from paramserver.admin.requests import Admin
+from paramserver.cli.backup import Lines
+from paramserver.lab.cluster import Cluster
+from paramserver.worker.checkpoint import files
+from tests.process.small import SMALL
+
+ELEMENTS, BACKUPS, LEAST = 60_000, 5, 3
+OPTIONS = replace(SMALL, flags=(*SMALL.flags, "--groups", "3"))
+ONES = {"w": np.ones(ELEMENTS, np.float32)}
+
+
+def two_models(client: paramserver.Client) -> list[paramserver.Model]:
+    return [
+        client.model(name, ONES, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=ONES)
+        for name in ("first", "second")
+    ]
+
+
+def backed_up(cluster: Cluster, folder: Path) -> backup_folder.Manifest:
+    with paramserver.connect(cluster.endpoints, timeout=60) as client, backup_folder.open_new(folder) as to:
+        return backup.create(
+            client, Admin(list(cluster.addresses.values())), to, timeout_s=60, report=Lines(sys.stdout)
+        )
+
+
+@pytest.mark.timeout(120)
+def test_models_that_are_stepped_in_turns_are_backed_up_in_step(tmp_path: Path) -> None:
+    """And weights that are published after both steps are never of a later one."""
+    enough, rounds = threading.Event(), []
+    with Cluster(1, folder=tmp_path / "cluster", options=OPTIONS) as cluster, ThreadPoolExecutor(1) as threads:
+        cluster.await_leaders(range(4))
+        with paramserver.connect(cluster.endpoints, timeout=60) as client:
+            models = two_models(client)
+
+            def train() -> None:
+                with paramserver.Publisher(client, "policy", keep=1) as publisher:
+                    while not enough.is_set():
+                        for model in models:
+                            weights = model.push_pull(ONES).result()
+                        publisher.publish({"w": weights["w"][:100]}, version=models[0].step)
+                        rounds.append(models[0].step)
+
+            training = threads.submit(train)
+            try:
+                for number in range(BACKUPS):
+                    cluster.wait_for(lambda least=LEAST * (number + 1): len(rounds) >= least, "steps", 60)
+                    before = rounds[-1]
+                    made = backed_up(cluster, tmp_path / str(number))
+                    steps = {one.name: one.step for one in made.models}
+                    assert steps["first"] - steps["second"] in (0, 1)
+                    assert steps["second"] - max(one.version for one in made.published) in (0, 1)
+                    assert before <= steps["second"] <= rounds[-1] + 1
+            finally:
+                enough.set()
+            training.result()
+
+
+@pytest.mark.timeout(120)
+def test_leaders_that_die_during_a_backup_cost_it_nothing(tmp_path: Path) -> None:
+    """First the one that holds the cut, then, between two models, one that sends their blocks."""
+    enough, trained = threading.Event(), dict[int, bytes]()
+    with Cluster(3, folder=tmp_path / "old", options=OPTIONS) as cluster, ThreadPoolExecutor(1) as threads:
+        cluster.await_leaders(range(4))
+        with paramserver.connect(cluster.endpoints, timeout=60) as client:
+            models = two_models(client)
+
+            def train() -> None:
+                while not enough.is_set():
+                    for model in models:
+                        weights = model.push_pull(ONES).result()
+                        trained[weights.version] = weights["w"].tobytes()
+
+            killed: list[int] = []
+
+            def kill_and_save(*arguments: Any) -> backup_folder.StoredModel:
+                group = 2 if killed else 0
+                killed.append(cluster.await_leaders([group])[group])
+                cluster.kill(killed[-1])
+                try:
+                    return save(*arguments)
+                finally:
+                    cluster.restart(killed[-1])
+
+            training, save = threads.submit(train), backup._save
+            try:
+                cluster.wait_for(lambda: len(trained) >= LEAST, "steps", 60)
+                with patch.object(backup, "_save", kill_and_save):
+                    made = backed_up(cluster, tmp_path / "backup")
+            finally:
+                enough.set()
+            training.result()
+    assert len(killed) == 2
+    steps = {one.name: one.step for one in made.models}
+    assert steps["first"] - steps["second"] in (0, 1)
+    with Cluster(1, folder=tmp_path / "new", options=OPTIONS) as cluster:
+        cluster.await_leaders(range(4))
+        with paramserver.connect(cluster.endpoints, timeout=60) as client:
+            admin = Admin([cluster.addresses[1]])
+            backup.restore(client, admin, tmp_path / "backup", made, timeout_s=60, report=Lines(sys.stdout))
+            for name, step in steps.items():
+                assert client.model(name).pull()["w"].tobytes() == trained[step], name
+
+
+@pytest.fixture(scope="module")
+def resting() -> Iterator[tuple[Cluster, paramserver.Client]]:
+    """Two models and two published names, of which none changes by itself."""
+    with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=60) as client:
+        two_models(client)
+        for value, name in enumerate(("actor", "critic")):
+            with paramserver.Publisher(client, name) as publisher:
+                publisher.publish({"w": np.full(9, value)}, version=1)
+        yield cluster, client
+
+
+def test_pins_are_renewed_while_a_file_is_written(resting: tuple[Cluster, paramserver.Client], tmp_path: Path) -> None:
+    """Only that of the file's model was, which is released by then: a slow disk cost the backup all others."""
+    cluster, client = resting
+    write = files.write
+
+    def slowly(*arguments: Any) -> Any:
+        with patch.object(client._catalogue, "renew", wraps=client._catalogue.renew) as renew:
+            cluster.wait_for(
+                lambda: any(one.kwargs.get("pin") and one.args[0] == second for one in renew.call_args_list),
+                "a renewal of the second pin",
+                10,
+            )
+        return write(*arguments)
+
+    with Cut(client) as cut, patch.object(files, "write", slowly):
+        first, second = cut.trained
+        assert cut.save(first, tmp_path / "first.npz", 60, lambda *_: None).step == 0
+
+
+def test_a_backup_that_goes_on_has_the_rates_of_now(
+    resting: tuple[Cluster, paramserver.Client], tmp_path: Path
+) -> None:
+    cluster, client = resting
+    with (
+        patch.object(backup_folder.Unfinished, "finish", side_effect=InterruptedError),
+        pytest.raises(InterruptedError),
+    ):
+        backed_up(cluster, tmp_path)
+    client.model("first").set_learning_rate(0.5, 100)
+    rates = {one.name: files.read(tmp_path / one.stored.file).rates for one in backed_up(cluster, tmp_path).models}
+    assert rates == {"first": ((100, 0.5),), "second": ()}
+
+
+def test_a_backup_that_goes_on_keeps_the_published_names_that_it_has(
+    resting: tuple[Cluster, paramserver.Client], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster, _ = resting
+    with patch.object(Cut, "release", side_effect=[None, InterruptedError]), pytest.raises(InterruptedError):
+        backed_up(cluster, tmp_path)
+    assert [one.name for one in backed_up(cluster, tmp_path).published] == ["actor", "critic"]
+    assert capsys.readouterr().out.count("actor: published version 1") == 1

@@ -1,0 +1,72 @@
+"""`paramserver model` and the client agree on which models there are, on a real server."""
+
+from __future__ import annotations
+
+import json
+import unicodedata
+from collections.abc import Callable, Iterator
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.cli import entry
+from paramserver.lab.cluster import Cluster
+from tests.process.small import SMALL
+
+ZEROS = {"w": np.zeros(3, np.float32)}
+COMPOSED, DECOMPOSED = (unicodedata.normalize(form, "modèle é") for form in ("NFC", "NFD"))
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with Cluster(1, folder=tmp_path_factory.mktemp("models"), options=SMALL) as running:
+        running.await_leaders(range(2))
+        yield running.addresses[1]
+
+
+@pytest.fixture
+def command(servers: str, capsys: pytest.CaptureFixture[str]) -> Callable[..., tuple[int, str]]:
+    def run(*words: str) -> tuple[int, str]:
+        code = entry.run(["model", *words, "--servers", servers])
+        return code, "".join(capsys.readouterr())
+
+    return run
+
+
+@pytest.mark.parametrize(("first", "second"), [(COMPOSED, DECOMPOSED), (DECOMPOSED, COMPOSED)])
+def test_a_name_in_either_form_of_unicode_is_one_model(
+    servers: str, command: Callable[..., tuple[int, str]], first: str, second: str
+) -> None:
+    def listed() -> list[str]:
+        return [one["name"] for one in json.loads(command("list", "--json")[1])["models"]]
+
+    with paramserver.connect(servers) as client:
+        spec = {"tensors": ZEROS, "optimizer": paramserver.sgd(1.0), "initial": ZEROS}
+        with client.model(first, rank=0, **spec) as model:
+            model.push_pull({"w": np.ones(3, np.float32)}).result()
+        with client.model(second, rank=0, **spec) as model:
+            assert model.step == 1
+        assert client.describe(first) == client.describe(second)
+        assert listed() == [COMPOSED]
+        for name in (first, second):
+            code, text = command("show", name)
+            assert (code, COMPOSED in text) == (0, True)
+        assert command("delete", second, "--yes")[0] == 0
+        assert listed() == []
+        with pytest.raises(paramserver.errors.NotFound):
+            client.describe(first)
+        for version, name in enumerate((first, second)):
+            with paramserver.Publisher(client, name) as publisher:
+                publisher.publish(ZEROS, version=version)
+        assert COMPOSED in listed()
+        client.delete(second)
+        assert listed() == []
+
+
+def test_show_says_how_long_a_round_waits(servers: str, command: Callable[..., tuple[int, str]]) -> None:
+    with paramserver.connect(servers) as client:
+        mode = paramserver.rounds(min_workers=2, grace=1.5)
+        client.model("slow", ZEROS, optimizer=paramserver.sgd(1.0), mode=mode, initial=ZEROS).close()
+    assert json.loads(command("show", "slow", "--json")[1])["grace_ms"] == 1500
+    assert "rounds: once 2 workers are ready, the others have 1.5 s" in command("show", "slow")[1]

@@ -1,0 +1,68 @@
+"""A running cluster gets another CA, machine by machine, while it trains."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.admin import certificates
+from paramserver.lab.cluster import Cluster
+from tests.process.small import SMALL
+from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags, shown_by
+
+ONE = {"w": np.ones(10, np.float32)}
+
+
+def copied(made: Path, to: Path) -> None:
+    """As an operator does it."""
+    for path in made.iterdir():
+        shutil.copy(path, to / f"{path.name}.new")
+        (to / f"{path.name}.new").replace(to / path.name)
+
+
+@pytest.mark.timeout(120)
+def test_the_ca_is_replaced_without_a_stop(tmp_path: Path) -> None:
+    made, servers, client_files = (tmp_path / name for name in ("made", "servers", "client"))
+    certificates.create(made, [HOST], days=2)
+    for folder in (servers, client_files):
+        shutil.copytree(made, folder)
+    options = replace(SMALL, flags=(*SMALL.flags, "--require-tls", *flags(files(servers, HOST))))
+    shown = patch.dict(os.environ, environment(files(client_files, CLIENT)))
+    with shown, Cluster(3, folder=tmp_path / "cluster", options=options) as cluster:
+        cluster.await_leaders(range(4))
+
+        def put(on: Path) -> None:
+            """New files, on all servers, each of which shows another certificate then."""
+            before = [shown_by(address, client_files) for address in cluster.addresses.values()]
+            copied(made, on)
+            for address, old in zip(cluster.addresses.values(), before, strict=True):
+                cluster.wait_for(
+                    lambda at=address, then=old: shown_by(at, client_files) != then, "the new certificate", poll_s=0.2
+                )
+
+        with paramserver.connect(cluster.endpoints, timeout=60) as client:
+            zeros = {"w": np.zeros(10, np.float32)}
+            model = client.model("m", zeros, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=zeros)
+
+            def steps(count: int) -> None:
+                for _ in range(count):
+                    before = model.step
+                    assert model.push_pull(ONE).result()["w"][0] == -(before + 1)
+
+            steps(2)
+            certificates.create(made, [HOST], days=2, new_ca=True)
+            put(servers)
+            cluster.restart(1)  # every connection to it is made again, by a client that has the old files
+            steps(2)
+            copied(made, client_files)
+            certificates.create(made, [HOST], days=2, drop_old_ca=True)
+            put(servers)
+            cluster.restart(2)
+            steps(2)

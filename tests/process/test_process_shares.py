@@ -1,0 +1,89 @@
+"""One identity opens all the calls and connections that it can, and another trains on (bad input: thousands of idle
+connections, rapid resets)."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.admin import certificates
+from paramserver.admin.requests import Admin
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as services
+from paramserver.wire.channels import open_channel
+from paramserver.wire.errors import ERROR_METADATA_KEY, Refusal
+from paramserver.wire.tls import ACCESS_TOKEN, certificates_of
+from tests.process.small import SMALL
+from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
+
+PLACES = ("--calls-max", "96", "--connections-max", "96", "--identity-percent", "50")
+SHARE = 64
+MORE = 16
+"""Tried beyond the share. As many again would find no room at all."""
+IDLE = 100
+STEPS = 20
+ONES = {"w": np.ones(10, np.float32)}
+ZEROS = {"w": np.zeros(10, np.float32)}
+
+
+def test_one_identity_takes_its_share_and_another_trains_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    certificates.create(tmp_path, [HOST], days=2)
+    shown = files(tmp_path, CLIENT)
+    for name, value in environment(shown).items():
+        monkeypatch.setenv(name, value)
+    options = ServerOptions(
+        flags=(*SMALL.flags, *PLACES, *flags(files(tmp_path, HOST))), environment={ACCESS_TOKEN: ""}
+    )
+    with Cluster(1, folder=tmp_path / "cluster", options=options) as cluster, contextlib.ExitStack() as opened:
+        cluster.await_leaders(range(2))
+        admin = Admin([cluster.addresses[1]])
+        monkeypatch.setenv(ACCESS_TOKEN, admin.create_token("admin")[0])
+        greedy, other = (replace(shown, access_token=admin.create_token("worker")[0]) for _ in range(2))
+
+        channel = opened.enter_context(open_channel(cluster.addresses[1], (), certificates_of(greedy)))
+
+        def begin() -> Any:
+            return services.WatchStub(channel).Announcements(pb.AnnouncementsRequest())
+
+        calls = [begin() for _ in range(SHARE + MORE)]
+        cluster.wait_for(lambda: counted(cluster, "refused_busy_identity") == MORE, "those beyond the share to end", 60)
+        cluster.wait_for(lambda: sum(call.is_active() for call in calls) == SHARE, "their client to hear of it")
+        refusals = [refusal_of(call) for call in calls if not call.is_active()]
+        token = greedy.access_token.split("_")[1]
+        assert all(f"for token {token} (worker), as many as one identity may have" in one.message for one in refusals)
+        assert all(one.retry_after_ms > 0 for one in refusals)
+
+        host, port = cluster.addresses[1].rsplit(":", 1)
+        for _ in range(IDLE):
+            opened.enter_context(socket.create_connection((host, int(port)), 20, ("127.0.0.2", 0)))
+        with paramserver.connect(cluster.endpoints, tls=other) as client:
+            model = client.model("m", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
+            for _ in range(STEPS):
+                calls[0].cancel()
+                calls.append(begin())
+                del calls[0]
+                model.push_pull(ONES).result()
+            cluster.wait_for(
+                lambda: counted(cluster, "refused_idle_connection") >= IDLE - SHARE, "idle connections to be closed", 60
+            )
+            assert model.push_pull(ONES).result()["w"][0] == -(STEPS + 1)
+        assert counted(cluster, "refused_busy") == 0, "the node always had room"
+
+
+def counted(cluster: Cluster, name: str) -> int:
+    answer: Any = cluster.status(1, timeout_s=60)
+    return int(answer.counters.get(name, 0))
+
+
+def refusal_of(call: Any) -> Refusal:
+    assert call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    return Refusal.from_detail(call.code().name, call.details(), dict(call.trailing_metadata())[ERROR_METADATA_KEY])
