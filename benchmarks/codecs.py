@@ -4,7 +4,7 @@
 
 Bytes and times are of one block of 1 MiB, the least of many runs. For the accuracy four workers train the bundled
 network on the digits, without servers between them: each adds what its codec left out to its next gradient, as a worker
-does, and the mean is applied with momentum. Every codec sees the same batches.
+does, and the mean is applied with momentum. Every codec sees the same batches. A `log_codec` rounds the sum instead.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def cost(codec: PushCodec) -> dict[str, Any]:
     }
 
 
-def learned(codec: PushCodec, seed: int, steps: int) -> float:
+def learned(codec: PushCodec, seed: int, steps: int, log_codec: Codec = Codec.FP32) -> float:
     """Loss on images that were not trained on."""
     data = digits.load()
     images = data.training.pixels.astype(np.float32) / data.pixel_max
@@ -78,7 +78,9 @@ def learned(codec: PushCodec, seed: int, steps: int) -> float:
                     missing[name] = wanted - sent
                 total[name] += sent
         for name in weights:
-            momentum[name] = MOMENTUM * momentum[name] + total[name] / np.float32(WORKERS)
+            flat = total[name].reshape(-1)
+            logged = floats(received(log_codec, bytes(encode(log_codec, flat)), flat.size)).reshape(total[name].shape)
+            momentum[name] = MOMENTUM * momentum[name] + logged / np.float32(WORKERS)
             weights[name] = weights[name] - RATE * momentum[name]
     loss, _ = network.loss_and_gradient(weights, held_out, data.held_out.labels)
     return float(loss)
@@ -94,6 +96,9 @@ def main() -> None:
     for codec in (*Codec, *GradientCodec):
         losses = [round(learned(codec, seed, options.steps), 4) for seed in range(options.seeds)]
         rows.append({**cost(codec), "losses": losses, "mean_loss": round(float(np.mean(losses)), 4)})
+        if isinstance(codec, Codec):
+            logged = [learned(Codec.FP32, seed, options.steps, codec) for seed in range(options.seeds)]
+            rows[-1]["mean_loss_as_log_codec"] = round(float(np.mean(logged)), 4)
         print(f"{rows[-1]}", file=sys.stderr, flush=True)
     results.write(
         {

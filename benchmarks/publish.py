@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import sys
 import time
@@ -76,6 +77,7 @@ TARGETS = {
     "lost": Target("lost", "reads that missed an acknowledged version", 0, None, less=True),
     "unserved": Target("unserved", "readers that joined at once and got nothing", 0, None, less=True),
     "crowded": Target("crowded", "ms of a publish while they join, over one alone", 1.5, None, less=True),
+    "crowded_apart": Target("crowded_apart", "the same, where they have a core of their own", 1.5, None, less=True),
 }
 
 
@@ -191,6 +193,22 @@ def judge(trained: list[dict[str, Any]], read: list[list[dict[str, Any]]]) -> di
 
 
 def crowd(size: Size) -> tuple[dict[str, Any], dict[str, float | None]]:
+    """Twice: all on the same cores; and readers that join on the last one, as on a machine of their own, while servers
+    and trainer have the others from the start."""
+    cores = sorted(os.sched_getaffinity(0))
+    measured, figures = _crowd(size, cores, cores)
+    if len(cores) > 1:
+        try:
+            measured["apart"], apart = _crowd(size, cores[:-1], cores[-1:])
+        finally:
+            os.sched_setaffinity(0, cores)
+        figures["crowded_apart"] = apart["crowded"]
+        figures["unserved"] = (figures["unserved"] or 0) + (apart["unserved"] or 0)
+    return measured, figures
+
+
+def _crowd(size: Size, cores: list[int], crowd_cores: list[int]) -> tuple[dict[str, Any], dict[str, float | None]]:
+    os.sched_setaffinity(0, cores)  # processes inherit it
     with _cluster() as cluster:
         system = systems.ours(cluster, size.elements, 1)
         system.start()
@@ -198,6 +216,7 @@ def crowd(size: Size) -> tuple[dict[str, Any], dict[str, float | None]]:
         alone = [system.publish("step")["published_ms"] for _ in range(max(3, size.rounds))]
         go, (processes, each) = cluster.folder / "go", size.crowds
         line = [sys.executable, "-m", "benchmarks.publishing.crowd", cluster.endpoints, "--go", str(go)]
+        os.sched_setaffinity(0, crowd_cores)
         joining = [cluster.start_child(f"crowd {at}", [*line, "--readers", str(each)]) for at in range(processes)]
         cluster.wait_for(lambda: all(_facts(one, "ready") for one in joining), "readers", START_S)
         go.touch()

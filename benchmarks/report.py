@@ -145,10 +145,11 @@ def codecs(result: Result) -> str:
         (
             *(row[key] for key in ("codec", "bytes", "encode_ms", "decode_ms", "mean_loss")),
             f"{min(row['losses'])} to {max(row['losses'])}",
+            row.get("mean_loss_as_log_codec"),
         )
         for row in result["rows"]
     ]
-    return _page(grid(head, rows), result)
+    return _page(grid((*head, "mean as `log_codec`"), rows), result)
 
 
 def models(result: Result) -> str:

@@ -16,6 +16,7 @@ from benchmarks.commits import probe
 from benchmarks.commits.cluster import ROOT, Servers
 from benchmarks.common import results
 from paramserver.consensus.core.interface import NodeId
+from paramserver.lab.patience import Patience
 from paramserver.lab.processes import Child
 
 COMMITS_BETWEEN = 50
@@ -47,8 +48,8 @@ class Watched:
 
     def await_commits(self, after_s: float, count: int, but: NodeId = 0) -> list[tuple[float, NodeId]]:
         """The first commits after that time that another node than `but` answered."""
-        deadline_s = time.monotonic() + WAIT_S
-        while time.monotonic() < deadline_s:
+        patience = Patience(WAIT_S)
+        while not patience.over:
             found = [one for one in self.since(after_s) if one[1] != but]
             if len(found) >= count:
                 return found[:count]

@@ -36,7 +36,7 @@ Call: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
 
 class Window:
-    """What was answered between the end of the warm-up and the end of the measurement."""
+    """What was answered between the end of the warm-up and the end of the measurement, which waits for one answer."""
 
     def __init__(self, warm_up_s: float, seconds: float) -> None:
         now = time.perf_counter()
@@ -45,10 +45,12 @@ class Window:
         self._first_cpu_s: float | None = None
 
     def over(self, now_s: float) -> bool:
-        return now_s >= self.end_s
+        return now_s >= self.end_s and bool(self.latencies_s)
 
     def answered(self, began_s: float, now_s: float) -> None:
-        if self.begin_s <= now_s < self.end_s:
+        if not self.latencies_s:
+            self.end_s = max(self.end_s, now_s)
+        if self.begin_s <= now_s <= self.end_s:
             if self._first_cpu_s is None:
                 self._first_cpu_s = time.process_time()
             self.latencies_s.append(now_s - began_s)

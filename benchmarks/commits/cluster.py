@@ -17,8 +17,9 @@ from typing import Any
 import grpc
 
 from benchmarks.commits import wire
+from paramserver.lab.patience import Patience
 from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.lab.processes import Child, completed
 from paramserver.wire.channels import open_channel
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -94,8 +95,8 @@ class Servers:
 
     def leader(self, timeout_s: float = 20.0) -> int:
         """The node that leads group 1 and serves, awaited."""
-        deadline_s = time.monotonic() + timeout_s
-        while time.monotonic() < deadline_s:
+        patience = Patience(timeout_s)
+        while not patience.over:
             for node, server in self.nodes.items():
                 answer = self.status(node) if server.running else None
                 if answer is not None and answer["serves"]:
@@ -113,8 +114,8 @@ class Servers:
 
     def await_leaders(self, groups: int, timeout_s: float = 30.0) -> None:
         """Until each group is led and served by somebody."""
-        deadline_s = time.monotonic() + timeout_s
-        while time.monotonic() < deadline_s:
+        patience = Patience(timeout_s)
+        while not patience.over:
             answers = [self.status(node) for node in self.nodes]
             if sum(one["leads"] for one in answers if one is not None) == groups:
                 return
@@ -139,8 +140,8 @@ class Servers:
 
     def await_equal(self, timeout_s: float = 30.0) -> None:
         """Until every node has applied as much as the leader had when it was asked."""
-        deadline_s = time.monotonic() + timeout_s
-        while time.monotonic() < deadline_s:
+        patience = Patience(timeout_s)
+        while not patience.over:
             first = self.status(self.leader())
             answers = [self.status(node) for node in self.nodes]
             if first is not None and all(one is not None and one["applied"] >= first["applied"] for one in answers):
@@ -158,7 +159,10 @@ def load(mode: str, address: str, *, size: int, inflight: int, seconds: float) -
 
 
 def last_json(line: Sequence[str], *, timeout_s: float) -> dict[str, Any]:
-    done = subprocess.run(line, capture_output=True, text=True, timeout=timeout_s, cwd=ROOT, check=False)
+    try:
+        done = completed(line, timeout_s, ROOT)
+    except subprocess.TimeoutExpired as error:
+        raise LoadFailed(str(error)) from None
     if done.returncode != 0:
         raise LoadFailed(f"{' '.join(line)} ended with {done.returncode}:\n{done.stderr[-2000:]}")
     found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])

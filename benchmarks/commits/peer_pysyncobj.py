@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.commits.cluster import ROOT
+from paramserver.lab.patience import Patience
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 
@@ -58,8 +59,8 @@ def run(folder: Path, path: str, loads: Sequence[tuple[int, int]], seconds: floa
 
 
 def _await_results(nodes: Sequence[Child], timeout_s: float) -> list[dict[str, Any]]:
-    deadline_s = time.monotonic() + timeout_s
-    while time.monotonic() < deadline_s:
+    patience = Patience(timeout_s)
+    while not patience.over:
         for node in nodes:
             if not node.running:
                 raise SystemExit(f"{node.name} ended: {node.last_words()}")

@@ -20,6 +20,8 @@ from paramserver.lab.usage import cpu_s
 NODE = "benchmarks.publishing.node"
 TIMEOUT_S = 300.0
 START_S = 120.0
+LOOK_S = 0.05
+"""While a version travels. Processes note their times themselves, and each look takes CPU time from them."""
 
 
 @dataclass
@@ -74,7 +76,7 @@ class System:
             lambda: self.find(node, key, self.versions),
             f"{key} {self.versions} of {node.name}",
             TIMEOUT_S,
-            poll_s=0.003,
+            poll_s=0.003 if key == "begins" else LOOK_S,
         )
         return float(found["at"])
 

@@ -18,6 +18,7 @@ from types import TracebackType
 from benchmarks.pushpull import pacing
 from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.trees import Tree
+from paramserver.lab.patience import Patience
 from paramserver.lab.processes import Child
 
 POLL_S = 0.002
@@ -113,10 +114,10 @@ class System(ABC):
         return first, steps
 
     def wait(self, condition: Callable[[], bool], what: str, timeout_s: float) -> None:
-        deadline_s = time.monotonic() + timeout_s
+        patience = Patience(timeout_s)
         while not condition():
             self.check()
-            if time.monotonic() > deadline_s:
+            if patience.over:
                 words = "\n".join(f"{child.name}: {child.last_words()}" for child in self.children)
                 raise SystemFailed(f"{self.name}: no {what} within {timeout_s:g} s\n{words}")
             time.sleep(POLL_S)

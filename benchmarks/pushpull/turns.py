@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from benchmarks.pushpull import pacing
 from benchmarks.pushpull.system import FIRST_STEP_TIMEOUT_S, System, SystemFailed
 from benchmarks.pushpull.trees import machine_busy_s, peak_bytes
+from paramserver.lab.patience import Patience
 from paramserver.lab.usage import cpu_s as cpu_s_of
 
 WARM_UP_MB = 1280
@@ -111,8 +112,8 @@ def take_turn(system: System, seconds: float, step_s: float, settle_s: float = S
 
 def settle(system: System, timeout_s: float) -> None:
     """Until it uses next to no CPU."""
-    deadline_s = time.monotonic() + timeout_s
-    while time.monotonic() < deadline_s:
+    patience = Patience(timeout_s)
+    while not patience.over:
         cpu_s, began_s = system.tree.cpu_s(), time.monotonic()
         time.sleep(QUIET_WINDOW_S)  # the measured time itself
         if system.tree.cpu_s() - cpu_s <= QUIET_SHARE * (time.monotonic() - began_s):
