@@ -16,3 +16,7 @@ def test_all_parts_of_a_version_follow_the_same_one(monkeypatch: pytest.MonkeyPa
     for report in reports:
         report.raise_if_failed()
     assert not [what for what in MET if not any(report.counts.get(what) for report in reports)]
+
+
+def test_a_run_ends_although_its_publishers_would_leave_no_quiet_moment() -> None:
+    run_parts_seed(20).raise_if_failed()

@@ -93,7 +93,11 @@ class PublishingLoad(SystemLoad):
         if self.goal is None or self._some_away:
             return False
         behind = any(client.seen < self.newest for client in self._clients if isinstance(client, Reader))
-        return self.cluster.counts["versions published"] < self.goal or behind
+        return not self.at_goal or behind
+
+    @property
+    def at_goal(self) -> bool:
+        return self.goal is not None and self.cluster.counts["versions published"] >= self.goal
 
     def waits_for(self) -> str:
         return super().waits_for() or "versions to be published and read"
@@ -207,6 +211,12 @@ class SimulatedClient:
     async def pause(self, milliseconds: tuple[int, int]) -> None:
         await asyncio.sleep(between(self.random, milliseconds) * MS / 1_000_000)
 
+    async def await_turn(self) -> None:
+        """Before a version is published. None comes after the goal: replicas are compared when nothing moves."""
+        await self.pause(PAUSE_MS)
+        while self.load.at_goal:
+            await self.pause(AGAIN_MS)
+
 
 class _Publisher(SimulatedClient):
     def __init__(self, load: PublishingLoad, number: int) -> None:
@@ -221,7 +231,7 @@ class _Publisher(SimulatedClient):
                 await publishing.open()
                 self.load.sessions[to.catalogue._session_id] = self.name
                 while True:
-                    await self.pause(PAUSE_MS)
+                    await self.await_turn()
                     await self._publish(publishing)
                     if self.random.randrange(100) < 5:
                         await publishing.close()

@@ -79,7 +79,7 @@ class _Part(SimulatedClient):
                 self._version = self.load.heads[-1][1] if self.load.heads else 0
                 await self._go_back(publishing)
                 while True:
-                    await self.pause(PAUSE_MS)
+                    await self.await_turn()
                     await self._step(publishing)
             except (RankTaken, NotFound):
                 counts["publishers refused"] += 1
