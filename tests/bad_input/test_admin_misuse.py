@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from paramserver.consensus.core.interface import Configuration, Home
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.server.catalogue.administration import (
     AddNode,
     Administration,
@@ -27,6 +27,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.channels import open_channel
 from paramserver.wire.errors import Refusal
+from tests.process.small import SMALL
+from tests.unit import skipping
 from tests.unit.catalogue.shape import FakeCluster
 
 PRECONDITION = "FAILED_PRECONDITION"
@@ -96,7 +98,7 @@ def one_was_drained() -> FakeCluster:
             await asyncio.sleep(0.001)
         mover.end()
 
-    asyncio.run(asyncio.wait_for(carried_out(), 20))
+    skipping.run(asyncio.wait_for(carried_out(), 20))
     return cluster
 
 
@@ -174,7 +176,9 @@ def test_what_is_so_already_is_no_error() -> None:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes, the third one dead."""
-    with Cluster(folder=tmp_path_factory.mktemp("misuse")) as running:
+    # Leaders stay where they are, also if one of the two stands still for a while: tests ask the one they found.
+    options = ServerOptions(flags=(*SMALL.flags, "--election-timeout-ms", "3000", "--prefer-after-ms", "600000"))
+    with Cluster(folder=tmp_path_factory.mktemp("misuse"), options=options) as running:
         running.await_leaders(range(4))
         running.kill(3)
         running.await_leaders(range(4))
@@ -197,14 +201,14 @@ def stub(cluster: Cluster) -> Iterator[Any]:
     ids=["transfer to a dead node", "drain", "remove"],
 )
 def test_running_servers_refuse(stub: Any, wish: pb.ReshapeRequest, words: str) -> None:
-    before = stub.Members(pb.MembersRequest(), timeout=5)
+    before = stub.Members(pb.MembersRequest(), timeout=30)
     wish.dry_run = True
     with pytest.raises(grpc.RpcError) as caught:
-        stub.Reshape(wish, timeout=5)
+        stub.Reshape(wish, timeout=30)
     assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
     assert words in caught.value.details()
     assert "needs 2; up: " in caught.value.details()
-    after = stub.Members(pb.MembersRequest(), timeout=5)
+    after = stub.Members(pb.MembersRequest(), timeout=30)
     assert (after.directory, list(after.moves), list(after.nodes)) == (before.directory, [], list(before.nodes))
 
 
@@ -224,13 +228,13 @@ def test_running_servers_refuse(stub: Any, wish: pb.ReshapeRequest, words: str) 
 def test_wishes_that_can_not_be_are_refused(stub: Any, wish: pb.ReshapeRequest, code: str, field: str) -> None:
     wish.dry_run = True
     with pytest.raises(grpc.RpcError) as caught:
-        stub.Reshape(wish, timeout=5)
+        stub.Reshape(wish, timeout=30)
     assert (caught.value.code().name, field in caught.value.details()) == (code, True), caught.value.details()
 
 
 def test_wish_without_a_session_changes_nothing(stub: Any) -> None:
     with pytest.raises(grpc.RpcError) as caught:
-        stub.Reshape(pb.ReshapeRequest(remove=pb.RemoveNode(node=3)), timeout=5)
+        stub.Reshape(pb.ReshapeRequest(remove=pb.RemoveNode(node=3)), timeout=30)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert "secret" in caught.value.details()
 

@@ -16,6 +16,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.channels import open_channel
 from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.wire.identity import ClusterIdentity, Metadata
+from tests.process.small import SMALL
 
 METHODS = [
     (service.full_name, method.name)
@@ -28,7 +29,7 @@ Code = grpc.StatusCode
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(1) as running:
+    with Cluster(1, options=SMALL) as running:
         running.await_leaders(range(2))
         yield running
 
@@ -44,7 +45,7 @@ def here(channel: grpc.Channel) -> pb.ClusterDescription:
     ask: Any = channel.unary_unary(
         "/paramserver.v1.Catalogue/DescribeCluster", response_deserializer=pb.ClusterDescription.FromString
     )
-    return ask(b"", timeout=10)
+    return ask(b"", timeout=30)
 
 
 def refusal(channel: grpc.Channel, service: str, method: str, metadata: Metadata) -> Refusal | None:
@@ -52,9 +53,9 @@ def refusal(channel: grpc.Channel, service: str, method: str, metadata: Metadata
     path = f"/{service}/{method}"
     call: Any
     if method in STREAMS:
-        call = channel.stream_stream(path)(iter([b""]), timeout=10, metadata=metadata)
+        call = channel.stream_stream(path)(iter([b""]), timeout=30, metadata=metadata)
     else:
-        call = channel.unary_stream(path)(b"", timeout=10, metadata=metadata)
+        call = channel.unary_stream(path)(b"", timeout=30, metadata=metadata)
     try:
         next(iter(call), None)
     except grpc.RpcError as raised:
@@ -93,7 +94,7 @@ def test_a_name_that_is_none_is_refused(channel: grpc.Channel, name: bytes) -> N
 
 def test_a_client_notices_that_its_cluster_was_begun_anew() -> None:
     """The same member, address and token: the id is the same, and nothing else is."""
-    with Cluster(1) as cluster, paramserver.connect(cluster.endpoints, timeout=20) as old:
+    with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=20) as old:
         zeros = {"w": np.zeros(8, np.float32)}
         how: Any = {"optimizer": paramserver.sgd(1.0), "ranks": 1, "rank": 0, "initial": zeros}
         model = old.model("mine", {"w": (8,)}, **how)

@@ -17,6 +17,7 @@ from paramserver.wire.spec import ModelSpec, TensorSpec
 from paramserver.worker import errors
 from paramserver.worker.client import Client
 from paramserver.worker.model import Model
+from tests.unit.worker.client_time import skip_client_waits
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of, gradients, initial, model_of
 
@@ -141,10 +142,12 @@ def test_row_12_steps_of_other_calls(model: Model, call: Callable[[Model], Any],
         call(model)
 
 
-def test_rows_13_and_15_a_step_that_others_have_not_pushed_says_so(client: Client) -> None:
+def test_rows_13_and_15_a_step_that_others_have_not_pushed_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """The servers are up; it is another rank that is missing."""
-    model = model_of(client, ranks=2)
-    with pytest.raises(
-        errors.DeadlineExceeded, match=r"block.*; other ranks may not have pushed it \(absent_ranks\(\)"
-    ):
-        model.push_pull(gradients(0), timeout=0.2).result()
+    skip_client_waits(monkeypatch)
+    with client_of(FakeCluster()) as client:
+        model = model_of(client, ranks=2)
+        with pytest.raises(
+            errors.DeadlineExceeded, match=r"block.*; other ranks may not have pushed it \(absent_ranks\(\)"
+        ):
+            model.push_pull(gradients(0), timeout=0.2).result()

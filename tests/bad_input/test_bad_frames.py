@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, decode_block, decode_push, encode_push, join_frame
+from tests.unit.seeded import SEEDED
 
 DECODERS = [decode_push, decode_block]
 
@@ -28,7 +29,7 @@ def refusal_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
 
 
 @pytest.mark.parametrize("decode", DECODERS)
-@settings(deadline=None)
+@settings(SEEDED)
 @given(data=st.binary(max_size=200))
 def test_random_bytes(decode: Callable[[bytes], Any], data: bytes) -> None:
     refusal = refusal_of(decode, data)
@@ -38,7 +39,7 @@ def test_random_bytes(decode: Callable[[bytes], Any], data: bytes) -> None:
 
 
 @pytest.mark.parametrize("decode", DECODERS)
-@settings(deadline=None)
+@settings(SEEDED)
 @given(header=st.binary(max_size=60), payload=st.binary(max_size=60))
 def test_random_headers(decode: Callable[[bytes], Any], header: bytes, payload: bytes) -> None:
     refusal = refusal_of(decode, join_frame(header, payload))

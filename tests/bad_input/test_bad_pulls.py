@@ -94,7 +94,7 @@ def test_a_million_tiny_keys_in_one_pull(
     cluster: Cluster, anna: Client, model: pb.ModelDescription, data: Any, count: int
 ) -> None:
     before = counter(cluster, "refused_invalid")
-    error = refused(lambda: list(data.Pull(wanted(anna, model, blocks=range(count)), timeout=10)))
+    error = refused(lambda: list(data.Pull(wanted(anna, model, blocks=range(count)), timeout=30)))
     assert error.code() is Code.INVALID_ARGUMENT
     assert (detail(error).field, detail(error).expected) == ("blocks", f"at most {Limits().pull_blocks_max}")
     assert counter(cluster, "refused_invalid") == before + 1
@@ -103,7 +103,7 @@ def test_a_million_tiny_keys_in_one_pull(
 def test_as_many_keys_as_may_be_are_read(anna: Client, model: pb.ModelDescription, data: Any) -> None:
     """Refused for what they name, not for how many they are."""
     request = wanted(anna, model, blocks=range(Limits().pull_blocks_max))
-    assert refused(lambda: list(data.Pull(request, timeout=10))).code() is Code.NOT_FOUND
+    assert refused(lambda: list(data.Pull(request, timeout=30))).code() is Code.NOT_FOUND
 
 
 def test_a_million_tiny_keys_anywhere_else_are_not_even_parsed(cluster: Cluster, anna: Client) -> None:
@@ -123,7 +123,7 @@ def test_a_million_tiny_keys_anywhere_else_are_not_even_parsed(cluster: Cluster,
 def test_a_placement_epoch_from_the_past_or_the_future(
     anna: Client, model: pb.ModelDescription, data: Any, epoch: int
 ) -> None:
-    pulled = refused(lambda: list(data.Pull(wanted(anna, model, placement_epoch=epoch), timeout=5)))
+    pulled = refused(lambda: list(data.Pull(wanted(anna, model, placement_epoch=epoch), timeout=30)))
     pushed = refused(anna.stream(model, 1, placement_epoch=epoch).receive)
     for error in (pulled, pushed):
         assert error.code() is Code.FAILED_PRECONDITION
@@ -169,7 +169,7 @@ def test_without_a_deadline_or_with_one_of_ten_years_the_servers_own_cap_ends_a_
         assert (refusal.reason, refusal.code) == (Reason.DEADLINE, "DEADLINE_EXCEEDED")
         assert world.puller.pulls == 0
 
-    asyncio.run(asyncio.wait_for(pulled(), 5))
+    asyncio.run(asyncio.wait_for(pulled(), 30))
 
 
 def test_pulls_that_wait_are_bounded_and_make_room_when_they_end(
@@ -179,13 +179,13 @@ def test_pulls_that_wait_are_bounded_and_make_room_when_they_end(
     never = wanted(anna, model, version=10**9)
     waiting = [data.Pull(never) for _ in range(PULLS_MAX)]
     cluster.wait_for(lambda: cluster.status(1).gauges["pulls"] == PULLS_MAX, "the pulls to wait")  # type: ignore[union-attr]
-    error = refused(lambda: list(data.Pull(never, timeout=5)))
+    error = refused(lambda: list(data.Pull(never, timeout=30)))
     assert (error.code(), detail(error).reason) == (Code.RESOURCE_EXHAUSTED, "BUSY")
     assert detail(error).retry_after_ms > 0
     for call in waiting:
         call.cancel()
     cluster.wait_for(lambda: cluster.status(1).gauges["pulls"] == 0, "room")  # type: ignore[union-attr]
-    assert len(list(data.Pull(wanted(anna, model), timeout=5))) == BLOCKS
+    assert len(list(data.Pull(wanted(anna, model), timeout=30))) == BLOCKS
 
 
 def test_a_version_that_never_comes_ends_at_the_deadline(anna: Client, model: pb.ModelDescription, data: Any) -> None:

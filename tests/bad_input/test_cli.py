@@ -8,11 +8,14 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from paramserver.cli import main
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
+from tests.process.small import SMALL
 
 PARAMSERVER = (sys.executable, "-m", "paramserver")
 NOBODY = "127.0.0.1:1"
@@ -48,7 +51,16 @@ def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
-        done = run("server", "--node", "1", "--members", f"1=127.0.0.1:{port}", "--data-dir", str(tmp_path / "data"))
+        done = run(
+            "server",
+            "--node",
+            "1",
+            "--members",
+            f"1=127.0.0.1:{port}",
+            "--data-dir",
+            str(tmp_path / "data"),
+            *SMALL.flags,
+        )
     assert done.returncode == 2
     *others, told = lines(done)
     assert f"cannot bind 127.0.0.1:{port}: Address already in use" in told
@@ -89,12 +101,14 @@ def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
         (("sim", "replay", "x\x1b"), "SEED 'x\\x1b'"),
     ],
 )
-def test_wrong_command_lines(words: tuple[str, ...], told: str) -> None:
-    done = run(*words)
-    assert done.returncode == 2
-    assert told in done.stderr
-    assert "Traceback" not in done.stderr
-    assert "\x1b" not in done.stderr
+def test_wrong_command_lines(words: tuple[str, ...], told: str, capfd: pytest.CaptureFixture[str]) -> None:
+    """In this process, since they start nothing; the tests around show that a process ends with what `main` returns."""
+    with mock.patch.dict(os.environ):  # commands set variables for what they would start
+        assert main(list(words)) == 2
+    said = capfd.readouterr().err
+    assert told in said
+    assert "Traceback" not in said
+    assert "\x1b" not in said
 
 
 def test_status_of_an_unreachable_cluster() -> None:

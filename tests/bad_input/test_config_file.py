@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import io
 import os
 import subprocess
-import sys
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from paramserver.cli import server, settings
+from paramserver.cli import main, server, settings
 from paramserver.cli.codes import UsageProblems
 
 SOUND = """\
@@ -27,12 +29,13 @@ allow-remote = true
 
 
 def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "paramserver", "server", "--check-config", "--config", str(path), *flags],
-        capture_output=True,
-        text=True,
-        env={**os.environ, **variables},
-    )
+    """In this process, since it starts nothing."""
+    words = ["server", "--check-config", "--config", str(path), *flags]
+    out, err = io.StringIO(), io.StringIO()
+    collector = mock.patch("paramserver.wire.allocator.collect_seldom")  # that of the tests stays as it is
+    with collector, mock.patch.dict(os.environ, variables), redirect_stdout(out), redirect_stderr(err):
+        code = main(words)
+    return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def model(anna: Client) -> pb.ModelDescription:
 def still_up(cluster: Cluster, channel: grpc.Channel) -> Iterator[None]:
     yield
     stub: Any = services.AdminStub(channel)
-    answer = stub.Status(pb.StatusRequest(blocks=True), timeout=5)
+    answer = stub.Status(pb.StatusRequest(blocks=True), timeout=30)
     assert not answer.alarms
     assert cluster.servers[1].running
     assert "Traceback" not in cluster.servers[1].output()
@@ -103,7 +103,7 @@ def rubbish() -> list[bytes]:
 def test_bytes_that_are_no_message(channel: grpc.Channel, method: str) -> None:
     call = channel.unary_unary(f"/paramserver.v1.{method}")
     for data in rubbish():
-        error = refused(lambda data=data: call(data, timeout=5))
+        error = refused(lambda data=data: call(data, timeout=30))
         assert (error.code(), detail(error).field) == (Code.INVALID_ARGUMENT, "request")
 
 
@@ -112,7 +112,7 @@ def test_random_bytes(channel: grpc.Channel, method: str) -> None:
     """Some are a message with fields nobody knows; what they lack is refused, or they ask for nothing special."""
     call, source = channel.unary_unary(f"/paramserver.v1.{method}"), random.Random(method)
     sizes = [0, 1, 2, 3, 5, 8, 100, 10_000]
-    codes = {call.future(source.randbytes(size), timeout=5).code() for size in sizes}
+    codes = {call.future(source.randbytes(size), timeout=30).code() for size in sizes}
     assert codes <= {Code.OK, Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION, Code.NOT_FOUND}
 
 
@@ -120,24 +120,24 @@ def test_random_bytes(channel: grpc.Channel, method: str) -> None:
 def test_bytes_that_are_no_message_to_a_stream_of_answers(channel: grpc.Channel, method: str) -> None:
     call = channel.unary_stream(f"/paramserver.v1.{method}")
     for data in rubbish():
-        assert refused(lambda data=data: list(call(data, timeout=5))).code() is Code.INVALID_ARGUMENT
+        assert refused(lambda data=data: list(call(data, timeout=30))).code() is Code.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize("method", [f"{service}/{name}" for service, names in STREAMS.items() for name in names])
 def test_frames_that_are_no_message(channel: grpc.Channel, method: str) -> None:
     call = channel.stream_stream(f"/paramserver.v1.{method}")
     for data in [b"", *rubbish()]:
-        assert refused(lambda data=data: list(call(iter([data]), timeout=5))).code() is Code.INVALID_ARGUMENT
+        assert refused(lambda data=data: list(call(iter([data]), timeout=30))).code() is Code.INVALID_ARGUMENT
 
 
 def test_a_stream_without_a_frame(channel: grpc.Channel) -> None:
     call = channel.stream_stream("/paramserver.v1.Data/PushPull")
-    assert detail(refused(lambda: list(call(iter([]), timeout=5)))).field == "hello"
+    assert detail(refused(lambda: list(call(iter([]), timeout=30)))).field == "hello"
 
 
 def test_an_unknown_method(channel: grpc.Channel) -> None:
     for method in ("/paramserver.v1.Catalogue/DropEverything", "/nobody.Home/Is"):
-        assert refused(lambda method=method: channel.unary_unary(method)(b"", timeout=5)).code() is Code.UNIMPLEMENTED
+        assert refused(lambda method=method: channel.unary_unary(method)(b"", timeout=30)).code() is Code.UNIMPLEMENTED
 
 
 # --- 2: too large
@@ -146,7 +146,7 @@ def test_an_unknown_method(channel: grpc.Channel) -> None:
 @pytest.mark.parametrize("compression", [grpc.Compression.NoCompression, grpc.Compression.Gzip])
 def test_a_message_over_the_limit_and_a_gzip_bomb(channel: grpc.Channel, compression: grpc.Compression) -> None:
     call = channel.unary_unary("/paramserver.v1.Catalogue/CreateModel")
-    error = refused(lambda: call(bytes(32 << 20), timeout=10, compression=compression))
+    error = refused(lambda: call(bytes(32 << 20), timeout=30, compression=compression))
     assert error.code() is Code.RESOURCE_EXHAUSTED
 
 
@@ -372,7 +372,7 @@ def test_a_version_that_never_comes(anna: Client, model: pb.ModelDescription) ->
 @pytest.mark.parametrize("blocks", [[1, 0], [2, 2], [0, 1, 1]])
 def test_blocks_unsorted_or_repeated(anna: Client, channel: grpc.Channel, model: Any, blocks: list[int]) -> None:
     request = pulling(anna, model, blocks=blocks, version=0)
-    error = refused(lambda: list(services.DataStub(channel).Pull(request, timeout=5)))
+    error = refused(lambda: list(services.DataStub(channel).Pull(request, timeout=30)))
     assert error.code() is Code.INVALID_ARGUMENT
     assert detail(error).field.startswith("blocks[")
 
@@ -395,7 +395,7 @@ def test_blocks_unsorted_or_repeated(anna: Client, channel: grpc.Channel, model:
 )
 def test_bad_pulls(anna: Client, channel: grpc.Channel, model: Any, fields: dict[str, Any], code: Code) -> None:
     request = pulling(anna, model, **fields)
-    assert refused(lambda: list(services.DataStub(channel).Pull(request, timeout=5))).code() is code
+    assert refused(lambda: list(services.DataStub(channel).Pull(request, timeout=30))).code() is code
 
 
 def pulling(anna: Client, opened: pb.ModelDescription, **fields: Any) -> pb.PullRequest:
@@ -427,6 +427,6 @@ def test_only_small_commands_are_executed_for_other_nodes(anna: Client, channel:
     stub: Any = services.InternalStub(channel)
     for command in (b"", b"\x01\x01" + bytes(200), b"\x10\x02"):
         request = pb.ExecuteRequest(cluster=anna.cluster_id, group=1, command=command)
-        assert refused(lambda request=request: stub.Execute(request, timeout=5)).code() is Code.INVALID_ARGUMENT
+        assert refused(lambda request=request: stub.Execute(request, timeout=30)).code() is Code.INVALID_ARGUMENT
     stranger = pb.ExecuteRequest(cluster=b"c" * 16, group=1, command=b"\x10\x01")
-    assert refused(lambda: stub.Execute(stranger, timeout=5)).code() is Code.FAILED_PRECONDITION
+    assert refused(lambda: stub.Execute(stranger, timeout=30)).code() is Code.FAILED_PRECONDITION

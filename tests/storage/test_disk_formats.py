@@ -43,6 +43,7 @@ from paramserver.consensus.storage.wal.tables import (
     encode_head,
     encode_meta,
 )
+from tests.unit.seeded import SEEDED
 
 U64 = st.integers(0, 2**64 - 1)
 MEMBERS = st.lists(st.integers(1, 2**60), min_size=1, max_size=6, unique=True).map(tuple)
@@ -97,7 +98,7 @@ def record(index: int, payload: bytes, group: int = 1, term: int = 3) -> Record:
     return Record(kind=Kind.ENTRY, group=group, term=term, index=index, detail=1, payload=payload, crc=crc32c(payload))
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(HEADS)
 def test_heads_come_back(head: Head) -> None:
     raw = encode_head(head)
@@ -107,7 +108,7 @@ def test_heads_come_back(head: Head) -> None:
             decode_head(bad)
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(METAS, STATES, CREATIONS)
 def test_metas_hard_states_and_creations_come_back(meta: SnapshotMeta, state: HardState, create: Creation) -> None:
     assert decode_meta(encode_meta(meta)) == meta
@@ -152,7 +153,7 @@ def test_a_batch_is_as_documented() -> None:
     assert raw[length:] == bytes(4096 - length)
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(
     st.lists(st.tuples(st.integers(0, 3), st.integers(1, 5), st.integers(0, 40_000)), max_size=12),
     st.integers(0, 3),

@@ -19,7 +19,7 @@ class SlowToMake(MemoryFileSystem):
     def open(self, path: str, *, create: bool = False) -> File:
         if create and not self.gate.is_set():
             self.making.set()
-            self.gate.wait(10)
+            self.gate.wait(100)
         return super().open(path, create=create)
 
 
@@ -41,10 +41,10 @@ def test_an_append_after_a_pause_does_not_wait_for_a_file_that_is_made_ready() -
     try:
         for first in (1, 41):  # More than a segment: the spare one is taken.
             writer.submit(append(1, first, first + 39, size=900), lambda: None)
-        assert disk.making.wait(5)
-        assert idled.wait(5)
+        assert disk.making.wait(30)
+        assert idled.wait(30)
         writer.submit(append(1, 81, 81), durable.set)
-        assert durable.wait(5)
+        assert durable.wait(30)
         assert not disk.gate.is_set()
     finally:
         disk.gate.set()

@@ -20,6 +20,7 @@ from paramserver.wire.checksum import crc32c
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.optimizers import Sgd, adamw
 from paramserver.wire.spec import ModelSpec, TensorSpec
+from tests.unit import skipping
 
 SPEC = ModelSpec("m", (TensorSpec("w", (3 * 1024,)),), Sgd(0.1), 2, block_bytes=4096)
 SECRET = b"d" * 32
@@ -98,7 +99,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
         finally:
             world.leader.deposed(9)
 
-    asyncio.run(whole())
+    skipping.run(whole())
 
 
 async def refused(call: Awaitable[object]) -> Refusal:

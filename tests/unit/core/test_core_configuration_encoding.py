@@ -16,6 +16,7 @@ from paramserver.consensus.core.configuration import (
     problem_of,
 )
 from paramserver.consensus.core.interface import Configuration, Home
+from tests.unit.seeded import SEEDED
 
 FULL = Configuration(
     (1, 65536, 3),
@@ -49,7 +50,7 @@ def configurations(draw: st.DrawFn) -> Configuration:
     )
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(configurations())
 def test_what_goes_in_comes_out(configuration: Configuration) -> None:
     data = encode_configuration(configuration)

@@ -11,6 +11,7 @@ from paramserver.consensus.core.interface import Entry, SnapshotMeta
 from paramserver.consensus.core.raft.log import Log
 from paramserver.consensus.core.raft.membership import Membership
 from tests.unit.core.harness import THREE, entry, log_of, meta
+from tests.unit.seeded import SEEDED
 
 ALL = 1 << 40
 
@@ -149,7 +150,7 @@ def test_recovered_entries_may_begin_below_the_snapshot(entries, first, last) ->
     assert (log.first_index, log.last_index, log.flushed, log.snapshot_index) == (first, last, last, 5)
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.lists(st.integers(0, 2), max_size=12), st.integers(0, 9))
 def test_start_of_term_is_what_a_search_finds(steps: list[int], term: int) -> None:
     found = [1 + sum(steps[: position + 1]) for position in range(len(steps))]
@@ -158,7 +159,7 @@ def test_start_of_term_is_what_a_search_finds(steps: list[int], term: int) -> No
     assert log.start_of_term(term) == expected
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.data())
 def test_flushed_speaks_of_what_stands_in_the_log(data: st.DataObject) -> None:
     """Random appends, truncations and reports against a disk that writes the batches in order."""

@@ -15,6 +15,7 @@ from paramserver.consensus.core.quorum import (
     quorum_index,
     vote_outcome,
 )
+from tests.unit.seeded import SEEDED
 
 
 def naive_quorum_index(matches: list[int]) -> int:
@@ -27,13 +28,13 @@ def naive_quorum_index(matches: list[int]) -> int:
     return best
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=9))
 def test_quorum_index_is_what_counting_says(matches: list[int]) -> None:
     assert quorum_index(matches) == naive_quorum_index(matches)
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=9), st.randoms())
 def test_order_does_not_matter(matches: list[int], random) -> None:  # type: ignore[no-untyped-def]
     shuffled = list(matches)
@@ -41,14 +42,14 @@ def test_order_does_not_matter(matches: list[int], random) -> None:  # type: ign
     assert quorum_index(shuffled) == quorum_index(matches)
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.integers(1, 99))
 def test_two_majorities_share_a_member(voters: int) -> None:
     assert 2 * majority(voters) > voters
     assert 2 * (majority(voters) - 1) <= voters
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(
     st.sets(st.integers(1, 9), min_size=1, max_size=7),
     st.sets(st.integers(1, 9)),
@@ -90,13 +91,13 @@ def naive_has_quorum(configuration: Configuration, members: set[int]) -> bool:
     return True
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(configurations, st.sets(st.integers(1, 9)))
 def test_a_joint_quorum_is_a_majority_of_both(configuration: Configuration, members: set[int]) -> None:
     assert has_quorum(configuration, members) == naive_has_quorum(configuration, members)
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(configurations, st.dictionaries(st.integers(1, 9), st.integers(0, 12)))
 def test_committed_index_is_the_highest_that_a_quorum_holds(
     configuration: Configuration, matches: dict[int, int]
@@ -110,7 +111,7 @@ def test_committed_index_is_the_highest_that_a_quorum_holds(
     assert committed_index(configuration, matches) == naive
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(configurations, st.sets(st.integers(1, 9)), st.sets(st.integers(1, 9)))
 def test_election_outcome_is_what_counting_says_for_both(
     configuration: Configuration, granted: set[int], refused: set[int]
@@ -124,7 +125,7 @@ def test_election_outcome_is_what_counting_says_for_both(
         assert outcome is VoteOutcome.LOST
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(configurations, st.data())
 def test_quorums_of_adjacent_configurations_overlap(joint: Configuration, data: st.DataObject) -> None:
     """Why the way leads through a joint configuration: its quorums meet those of the old one and of the new one."""

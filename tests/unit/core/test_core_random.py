@@ -17,6 +17,7 @@ from paramserver.consensus.core.invariants import SafetyChecker, quorums_overlap
 from paramserver.consensus.core.quorum import has_quorum
 from paramserver.consensus.core.raft import RaftConfig
 from tests.unit.core.harness import Cluster, Disk, Host, configuration_entry, entry, follower, offer
+from tests.unit.seeded import SEEDED
 
 SMALL = RaftConfig(
     inflight_messages_max=4,
@@ -255,7 +256,7 @@ def test_checker_allows_configurations_on_logs_that_cannot_win() -> None:
     checker.check([with_configurations(4, three, joint, last, commit=3).core])
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.lists(st.sets(st.integers(1, 6), min_size=1), min_size=2, max_size=4))
 def test_overlap_of_quorums_is_what_trying_them_all_finds(parts: list[set[int]]) -> None:
     first = Configuration(tuple(parts[0]), outgoing=tuple(parts[2]) if len(parts) > 2 else ())

@@ -16,6 +16,7 @@ from paramserver.worker.device.scaling import LossScale
 from paramserver.worker.link import Link
 from tests.unit.device.helpers import KINDS, Capsule, Foreign, device_of, late, random_gradients
 from tests.unit.device.standin.world import CUDARuntimeError
+from tests.unit.worker.client_time import skip_client_waits
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, initial, model_of, until
 
@@ -466,7 +467,8 @@ def gradients_of(device: Any, step: int) -> dict[str, Any]:
 # --- weights of one version
 
 
-def test_weights_that_came_in_part_are_not_loaded() -> None:
+def test_weights_that_came_in_part_are_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    skip_client_waits(monkeypatch)
     cluster = FakeCluster()
     with device_of("cupy") as (device, _), client_of(cluster) as client:
         model = model_of(client)

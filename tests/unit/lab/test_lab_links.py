@@ -17,7 +17,7 @@ from paramserver.lab.links.control import Links
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 
-SOON_S = 5.0
+SOON_S = 30.0
 SILENCE_S = 0.15
 """How long nothing may come where nothing should."""
 
@@ -283,7 +283,7 @@ def test_a_rate_limit_is_kept_and_felt(ends: Ends) -> None:
 def test_loss_delays_by_retransmissions_and_breaks_the_connection_when_nothing_gets_through(ends: Ends) -> None:
     near, far = ends.dial()
     ends.links.between(1, 2).loss(0.5)
-    for _ in range(8):  # one of them is lost, but for one time in 256
+    for _ in range(40):  # until one of them is lost
         started_s = time.monotonic()
         near.sendall(b"x")
         far.recv(1)

@@ -37,7 +37,7 @@ def address() -> Iterator[str]:
 
 
 def test_a_node_and_one_that_is_not_there(address: str) -> None:
-    node, nobody = status.ask_all((address, "127.0.0.1:1"), blocks=True)
+    node, nobody = status.ask_all((address, "127.0.0.1:1"), blocks=True, timeout_s=30)
     assert isinstance(node, NodeSnapshot)
     assert (node.node, node.cluster, node.incarnation, node.counters) == (2, "0102", 3, {"steps": 11})
     group = node.group(1)
@@ -56,7 +56,7 @@ def test_a_server_that_does_not_know_the_question() -> None:
         server = grpc.server(pool)
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
-        answer = status.ask(f"127.0.0.1:{port}")
+        answer = status.ask(f"127.0.0.1:{port}", timeout_s=30)
         server.stop(None).wait()
     assert isinstance(answer, Unreachable)
     assert answer.cause.startswith("UNIMPLEMENTED: ")

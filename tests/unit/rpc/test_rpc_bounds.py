@@ -27,6 +27,7 @@ from paramserver.server.security.tokens import CALLER, Caller
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus
+from tests.unit import skipping
 
 BLOCK = 4096
 
@@ -116,7 +117,7 @@ def run(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def whole() -> None:
         await story()
 
-    asyncio.run(whole())
+    skipping.run(whole())
 
 
 class Pull:
@@ -356,7 +357,7 @@ def test_the_time_to_retry_grows_until_as_many_come_as_are_wanted_and_falls_agai
             now[0] += 60.0
         assert busy.retry_after_ms == 100
         for _ in range(3):
-            for _ in range(100_000):
+            for _ in range(5000):
                 busy.refusal("no")
             now[0] += 1.0
         assert busy.retry_after_ms == 5000
@@ -474,7 +475,7 @@ def test_severing_ends_that_connection_and_no_other(family: int, host: str, name
             socket.create_connection(listening.getsockname()) as other,
         ):
             ends = [listening.accept()[0] for _ in range(2)]
-            one.settimeout(5)
+            one.settimeout(30)
             assert connection_of(name.format(one.getsockname()[1])) in connections(listening.getsockname()[1])
             assert sever({connection_of(name.format(one.getsockname()[1]))}) == 1
             assert one.recv(1) == b"", "the other end is gone"

@@ -26,17 +26,20 @@ CLIENT = """
 import asyncio, contextlib, grpc.aio, os, signal, sys
 from paramserver.wire.channels import open_async_channel
 
-async def once(address, method, goes):
+async def once(address, method, goes, deadline_s):
     channel = open_async_channel(address, (("grpc.use_local_subchannel_pool", 1),))
     await channel.channel_ready()
-    timeout_s = 0.2 if goes == "deadline" else None
+    timeout_s = deadline_s if goes == "deadline" else None
     if method == "Pull":
         call = channel.unary_stream("/t.S/Pull")(b"", timeout=timeout_s)
     else:
         call = channel.stream_stream("/t.S/Push")(timeout=timeout_s)
-        await call.write(b"x")
-    with contextlib.suppress(grpc.aio.AioRpcError):  # on a slow machine the deadline has passed
-        await call.read()
+    began = False
+    # On a slow machine the deadline has passed.
+    with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        if method == "Push":
+            await call.write(b"x")
+        began = bool(await call.read())
     if goes == "deadline":
         await call.code()
     elif goes == "cancel":
@@ -45,10 +48,13 @@ async def once(address, method, goes):
     elif goes == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
     await channel.close()
+    return began
 
 async def main(address, method, goes):
+    deadline_s = 0.2
     for _ in range(3):
-        await once(address, method, goes)
+        if not await once(address, method, goes, deadline_s):
+            deadline_s *= 5  # it is to pass in the middle of a write, not before the first
 
 asyncio.run(main(*sys.argv[1:]))
 """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import Any
 
 import pytest
@@ -138,8 +137,10 @@ def test_loop_lag_says_how_often_it_was_how_late() -> None:
 def test_loop_lag_is_measured() -> None:
     async def busy() -> LoopLag:
         lag = LoopLag()
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(lag.run(), 0.1)
+        measuring = asyncio.create_task(lag.run())
+        while not lag._samples:  # noqa: ASYNC110 (it tells nobody)
+            await asyncio.sleep(0.01)
+        measuring.cancel()
         return lag
 
     assert asyncio.run(busy()).gauges()["loop_lag_ms_max"] > 0

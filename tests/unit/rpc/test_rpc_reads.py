@@ -23,6 +23,7 @@ from paramserver.wire.checksum import crc32c
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus, decode_block, encode_block
+from tests.unit import skipping
 
 GROUP, REPLICA = 1, 2
 NO_LEADER = Refused(0, 4, reason="no leader confirms it now; ask again")
@@ -134,7 +135,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
         loop.time = lambda: world.now_s + real() - beginning  # the test moves it on
         await story(world)
 
-    asyncio.run(whole())
+    skipping.run(whole())
 
 
 async def turns() -> None:

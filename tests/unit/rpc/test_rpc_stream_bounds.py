@@ -23,6 +23,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, encode_push
+from tests.unit import skipping
 
 CLUSTER = b"c" * 16
 BLOCK = 4096
@@ -165,7 +166,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]], **limits: int) -> N
                 task.cancel()
             await asyncio.gather(*world.tasks, return_exceptions=True)
 
-    asyncio.run(whole())
+    skipping.run(whole())
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import pytest
 
 from paramserver.server.rpc import turns as turns_module
 from paramserver.server.rpc.turns import Turns
+from tests.unit import skipping
 
 
 class Pull:
@@ -40,7 +41,7 @@ def run(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
         async with asyncio.timeout(60):
             await story()
 
-    asyncio.run(whole())
+    skipping.run(whole())
 
 
 async def until(true: Callable[[], bool]) -> None:

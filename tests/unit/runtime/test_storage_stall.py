@@ -10,6 +10,7 @@ from paramserver.consensus.runtime import NodeRuntime, RuntimeOptions
 from paramserver.consensus.runtime.threads import ThreadLogWriter
 from paramserver.consensus.storage.interface import Identity
 from paramserver.consensus.storage.memory import MemoryFileSystem
+from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.wal import Wal
 from paramserver.consensus.transport.memory import MemoryNetwork
@@ -32,7 +33,7 @@ class Posted:
 
     def run_next(self) -> None:
         with self._arrived:
-            assert self._arrived.wait_for(lambda: self._calls, 5), "the writer's thread reported nothing"
+            assert self._arrived.wait_for(lambda: self._calls, 30), "the writer's thread reported nothing"
             calls, self._calls = self._calls, []
         for call in calls:
             call()
@@ -40,12 +41,17 @@ class Posted:
 
 def test_a_sync_that_hangs_in_the_thread_reaches_the_core_and_its_end_does_too() -> None:
     disk, posted, clock, threads = MemoryFileSystem(), Posted(), Clock(), WorkerThreads()
-    wal, recovery = Wal.open(disk, "wal", Identity(cluster=CLUSTER, node=1, node_uuid=b"1" * 16))
+    wal, recovery = Wal.open(
+        disk,
+        "wal",
+        Identity(cluster=CLUSTER, node=1, node_uuid=b"1" * 16),
+        WalOptions(segment_bytes=1 << 20, reserve_bytes=1 << 18),
+    )
     gate, hangs, sync = threading.Event(), threading.Event(), wal.sync
 
     def held() -> None:
         hangs.set()
-        assert gate.wait(10)
+        assert gate.wait(30)
         sync()
 
     gate.set()
@@ -93,7 +99,7 @@ def test_a_sync_that_hangs_in_the_thread_reaches_the_core_and_its_end_does_too()
     hangs.clear()
     handle.propose(b"x", crc32c(b"x"), lambda _: None)
     tick(TICK_MS)
-    assert hangs.wait(5)
+    assert hangs.wait(30)
     tick(200 - TICK_MS)
     assert not status().storage_stalled, "within the bound a disk is only slow"
     tick(2 * TICK_MS)

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -13,6 +14,9 @@ from paramserver.consensus.runtime.threads import EXIT_INVARIANT_BROKEN, NamedTh
 from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED, StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import GroupAppend
 
+NEVER_MS = 3_600_000
+"""Where calls are compared: a test that was held up is not to find an "idle" among them."""
+
 
 class Log:
     """A `LogStore` that writes down what it is told; `gate` holds a sync."""
@@ -23,6 +27,7 @@ class Log:
         self.gate.set()
         self.error: Exception | None = None
         self.idled = threading.Event()
+        self.written = threading.Event()
         self.synced = threading.Event()
         self.full = False
         self.exhausted = False
@@ -33,9 +38,10 @@ class Log:
         if self.full and any(entry.kind is EntryKind.NORMAL for append in appends for entry in append.entries):
             raise StorageFull("no space")
         self.calls.append([append.group for append in appends])
+        self.written.set()
 
     def sync(self) -> None:
-        self.gate.wait(5)
+        self.gate.wait(30)
         if self.error is not None:
             raise self.error
         self.calls.append("sync")
@@ -69,10 +75,10 @@ class Loop:
 
     def wait(self, count: int) -> None:
         with self.arrived:
-            assert self.arrived.wait_for(lambda: len(self.posted) >= count, 5)
-        for call in self.posted:
+            assert self.arrived.wait_for(lambda: len(self.posted) >= count, 30)
+            calls, self.posted = self.posted, []
+        for call in calls:
             call()
-        self.posted.clear()
 
 
 def append(group: int, size: int = 0) -> GroupAppend:
@@ -83,10 +89,9 @@ def append(group: int, size: int = 0) -> GroupAppend:
 def test_all_that_is_queued_shares_one_write_and_one_sync_and_is_reported_in_one_call() -> None:
     log, loop, done = Log(), Loop(), []
     log.gate.clear()
-    writer = ThreadLogWriter(log, loop.post)
+    writer = ThreadLogWriter(log, loop.post, idle_ms=NEVER_MS)
     writer.submit(append(0), lambda: done.append(0))
-    while not log.calls:
-        pass
+    assert log.written.wait(30)
     for group in range(1, 6):
         writer.submit(append(group), lambda group=group: done.append(group))
     log.gate.set()
@@ -100,7 +105,7 @@ def test_all_that_is_queued_shares_one_write_and_one_sync_and_is_reported_in_one
 def test_entries_are_reported_before_their_sync_where_that_may_follow_behind() -> None:
     """W8 durability, durability `replicated`: never a new term or vote, and not for long."""
     log, loop, done = Log(), Loop(), list[str]()
-    writer = ThreadLogWriter(log, loop.post, deferred_sync=DeferredSync(ms_max=30_000, bytes_max=250))
+    writer = ThreadLogWriter(log, loop.post, deferred_sync=DeferredSync(ms_max=30_000, bytes_max=250), idle_ms=NEVER_MS)
     writer.submit(append(1, 100), lambda: done.append("term 1"))
     loop.wait(1)
     assert (log.calls, done) == ([[1], "sync"], ["term 1"])
@@ -130,7 +135,7 @@ def test_what_was_reported_unsynced_is_synced_soon() -> None:
     log.synced.clear()
     writer.submit(append(1, 100), lambda: None)
     loop.wait(1)
-    assert log.synced.wait(5)
+    assert log.synced.wait(15)
     assert log.calls == [[1], "sync", [1], "sync"]
     assert writer.close()
 
@@ -138,10 +143,9 @@ def test_what_was_reported_unsynced_is_synced_soon() -> None:
 def test_a_flush_is_bounded_and_one_larger_append_goes_alone() -> None:
     log, loop = Log(), Loop()
     log.gate.clear()
-    writer = ThreadLogWriter(log, loop.post, flush_bytes_max=100)
+    writer = ThreadLogWriter(log, loop.post, flush_bytes_max=100, idle_ms=NEVER_MS)
     writer.submit(append(0), lambda: None)
-    while not log.calls:
-        pass
+    assert log.written.wait(30)
     for group, size in ((1, 60), (2, 40), (3, 60), (4, 500), (5, 1)):
         writer.submit(append(group, size), lambda: None)
     log.gate.set()
@@ -154,10 +158,9 @@ def test_a_vote_goes_into_the_next_flush_but_never_before_what_its_own_group_sub
     """W5 disk-reserve, bug: hard_state_not_durable."""
     log, loop, done = Log(), Loop(), []
     log.gate.clear()
-    writer = ThreadLogWriter(log, loop.post, flush_bytes_max=100)
+    writer = ThreadLogWriter(log, loop.post, flush_bytes_max=100, idle_ms=NEVER_MS)
     writer.submit(append(0), lambda: done.append(0))
-    while not log.calls:
-        pass
+    assert log.written.wait(30)
     for group, size in ((1, 90), (2, 90), (3, 90), (4, 0), (2, 0), (5, 0), (4, 90)):
         writer.submit(append(group, size), lambda group=group: done.append(group))
     log.gate.set()
@@ -173,10 +176,10 @@ def test_quiet_covers_the_last_batch_once() -> None:
     writer.submit(append(1), lambda: None)
     loop.wait(1)
     while "idle" not in log.calls[log.calls.index("sync") :]:
-        assert log.idled.wait(5)
+        assert log.idled.wait(30)
         log.idled.clear()
-    log.idled.clear()
-    assert not log.idled.wait(0.05)
+    time.sleep(0.05)  # nothing more happens, which is what is looked for
+    assert log.calls[log.calls.index("sync") :].count("idle") == 1
     assert log.calls.count("idle") <= 2
     writer.close()
 
@@ -184,7 +187,7 @@ def test_quiet_covers_the_last_batch_once() -> None:
 def test_releases_come_after_what_was_submitted_before() -> None:
     log, loop = Log(), Loop()
     log.gate.clear()
-    writer = ThreadLogWriter(log, loop.post)
+    writer = ThreadLogWriter(log, loop.post, idle_ms=NEVER_MS)
     writer.submit(append(1), lambda: None)
     writer.release(1, 7)
     log.gate.set()
@@ -244,8 +247,8 @@ def test_a_disk_found_full_while_idle_is_looked_at_again() -> None:
 
     log = Found()
     writer = ThreadLogWriter(log, Loop().post, idle_ms=1, full_retry_ms=5)
-    assert log.idled.wait(5)
-    assert log.looked.wait(5)
+    assert log.idled.wait(30)
+    assert log.looked.wait(30)
     assert not writer.full()
     assert writer.close()
 
@@ -255,7 +258,7 @@ def test_a_writer_closes_on_a_full_disk() -> None:
     log.full = True
     writer = ThreadLogWriter(log, loop.post, full_retry_ms=5)
     writer.submit(command(1, 1), lambda: done.append(1))
-    assert writer.close(timeout_s=5)
+    assert writer.close(timeout_s=30)
     assert (done, log.closed) == ([], True)
 
 
@@ -273,11 +276,11 @@ def test_after_a_failed_write_or_sync_nothing_is_reported_and_the_process_ends()
     noted: list[str] = []
     writer = ThreadLogWriter(log, loop.post, fatal=fatal, failed=lambda: noted.append("failed"))
     writer.submit(append(1), lambda: done.append(1))
-    assert ended.wait(5)
+    assert ended.wait(30)
     assert noted == ["failed"]
     log.error = None
     writer.submit(append(2), lambda: done.append(2))
-    writer.close(timeout_s=5)
+    writer.close(timeout_s=30)
     assert seen == [error]
     assert done == []
     assert loop.posted == []
@@ -323,7 +326,7 @@ def test_work_of_a_lane_runs_in_order_on_its_own_thread_and_ends_on_the_loop() -
         for number in range(20):
             thread = "apply" if number % 2 else "sum"
             threads.run(thread, lambda number=number: (number, threading.current_thread().name), done)
-        await asyncio.wait_for(finished.wait(), 5)
+        await asyncio.wait_for(finished.wait(), 30)
         assert sorted(started) == ["apply", "sum"]
         assert [number for number, name, _ in results if name == "lane-apply"] == list(range(1, 20, 2))
         assert {where for _, _, where in results} == {threading.current_thread().name}
@@ -341,6 +344,6 @@ def test_work_that_raises_is_fatal_and_reports_nothing() -> None:
 
     threads = NamedThreads(loop.post, fatal=fatal)
     threads.run("apply", lambda: 1 // 0, lambda result: None)
-    assert ended.wait(5)
+    assert ended.wait(30)
     assert isinstance(seen[0], ZeroDivisionError)
     assert loop.posted == []

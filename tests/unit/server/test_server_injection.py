@@ -190,7 +190,7 @@ def test_a_stall_stops_the_interpreter_or_the_loop_alone(injection: Injection, t
     faults = NodeFaults(1, str(tmp_path / "faults.socket"))
     started_s = time.monotonic()
     faults.stall(0.2)
-    latest_s = started_s + 5
+    latest_s = started_s + 30
     gap_s, seen_s = 0.0, started_s
     while gap_s < 0.15 and seen_s < latest_s:  # this thread stands still meanwhile
         time.sleep(0.001)

@@ -17,7 +17,8 @@ from paramserver.lab.ports import ReservedPorts
 from paramserver.wire.channels import open_async_channel
 
 CLUSTER = b"cluster-for-test"
-FAST = TransportOptions(reconnect_ms_min=20, reconnect_ms_max=50)
+FAST = TransportOptions(reconnect_ms_min=20, reconnect_ms_max=50, introduce_ms=10_000)
+"""Quick to dial again, slow to give up: tests count the connections that broke."""
 
 
 class Folder:
@@ -122,7 +123,7 @@ class End:
         await self.transport.close()
 
 
-async def until(condition: Callable[[], bool], seconds: float = 5.0) -> None:
+async def until(condition: Callable[[], bool], seconds: float = 15.0) -> None:
     patience = Patience(seconds)
     while not condition():
         assert not patience.over, "it never came true"

@@ -52,6 +52,7 @@ from paramserver.consensus.transport.interface import (
     SnapshotRequest,
 )
 from paramserver.consensus.v1 import consensus_pb2 as pb
+from tests.unit.seeded import SEEDED
 
 INCARNATION = 12
 HOME = Home(70000, 4, b"f" * 16, "host-4:7000")
@@ -287,13 +288,13 @@ def judged(header: bytes, payload: bytes) -> None:
         pass
 
 
-@settings(max_examples=300, deadline=None)
+@settings(SEEDED, max_examples=300)
 @given(st.binary(max_size=200), st.binary(max_size=20))
 def test_random_bytes_are_a_frame_or_a_bad_frame(header: bytes, payload: bytes) -> None:
     judged(header, payload)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(SEEDED, max_examples=300)
 @given(st.integers(min_value=0), st.integers(min_value=0, max_value=255))
 def test_damaged_frames_are_a_frame_or_a_bad_frame(position: int, byte: int) -> None:
     header, payloads = encode([Envelope(1, message) for message in [*MESSAGES, *PAIR]])

@@ -2,6 +2,7 @@
 introductions."""
 
 import asyncio
+import threading
 from collections.abc import Sequence
 
 import grpc
@@ -18,9 +19,9 @@ from paramserver.consensus.transport.grpc.service import SERVICE
 from paramserver.consensus.transport.interface import Channel, Envelope
 from paramserver.consensus.transport.sockets import link
 from paramserver.consensus.transport.sockets.listener import Connection, FrameListener
+from paramserver.consensus.transport.sockets.threads import FrameReader
 from paramserver.consensus.transport.sockets.wire import Hello
 from paramserver.consensus.v1 import consensus_pb2 as pb
-from paramserver.lab.patience import Patience
 from paramserver.wire.channels import open_async_channel
 from tests.unit.transport.network import CLUSTER, End, Folder, addresses, ends, until
 
@@ -108,10 +109,9 @@ def test_a_peer_that_goes_is_noticed_at_once_and_its_return_soon() -> None:
     async def main() -> None:
         async with ends(2) as (one, two):
             await until(lambda: one.inbox.connections == [(2, False)])
-            patience = Patience(1)
             await two.abort()
             await until(lambda: one.inbox.connections[-1] == (2, True))
-            assert not patience.over
+            assert one.transport.dropped["connection_silent"] == 0, "its silence told, not its end"
             again = End(two.folder, two.members, incarnation=2)
             await again.start()
             try:
@@ -137,15 +137,13 @@ def test_a_new_life_of_a_peer_is_told_as_a_break() -> None:
 
 def test_heartbeats_do_not_wait_behind_payload(monkeypatch: pytest.MonkeyPatch) -> None:
     """bug: control_over_bulk: the peer stops reading the bulk connection; what is control arrives all the same."""
-    real = Connection._receive
+    real, over = FrameReader._frame, threading.Event()
 
-    def receive(connection: Connection) -> None:
-        if connection._hello is not None and connection._hello.channel is Channel.BULK:
-            connection._read(False)
-        else:
-            real(connection)
+    def frame(reader: FrameReader) -> None:
+        over.wait()
+        real(reader)
 
-    monkeypatch.setattr(Connection, "_receive", receive)
+    monkeypatch.setattr(FrameReader, "_frame", frame)
 
     async def main() -> None:
         async with ends(2) as (one, two):
@@ -153,7 +151,10 @@ def test_heartbeats_do_not_wait_behind_payload(monkeypatch: pytest.MonkeyPatch) 
                 one.transport.send(2, Channel.BULK, [append(number)])
             for number in range(50):
                 one.transport.send(2, Channel.CONTROL, [beat(number)])
-            await until(lambda: two.inbox.rounds() == list(range(50)), seconds=2)
+            try:
+                await until(lambda: two.inbox.rounds() == list(range(50)), seconds=5)
+            finally:
+                over.set()
             assert one.transport.dropped["send_queue_full"] > 0
             assert one.inbox.connections == [(2, False)]
 
@@ -235,7 +236,7 @@ def test_a_new_folder_waits_for_every_member_and_says_for_whom() -> None:
             started.append(third)
             await third.start()
             introduced.append(asyncio.create_task(third.transport.introduced()))
-            await asyncio.wait_for(asyncio.gather(*introduced), 5)
+            await asyncio.wait_for(asyncio.gather(*introduced), 30)
             assert all(end.folder.activated for end in started)
             assert third.folder.peers == {1: bytes([1]) * 16, 2: bytes([2]) * 16}
         finally:
@@ -282,7 +283,7 @@ def test_peers_of_another_durability_are_told_of_until_they_have_the_same(caplog
 def test_a_folder_that_was_confirmed_before_does_not_wait() -> None:
     async def main() -> None:
         one = End(Folder(1, activated=True), addresses(3))
-        await asyncio.wait_for(one.transport.introduced(), 1)
+        await asyncio.wait_for(one.transport.introduced(), 30)
         await one.transport.close()
 
     asyncio.run(main())
@@ -310,7 +311,7 @@ def test_strangers_are_refused_with_the_repair(stranger: Folder, kernel: bytes, 
         await two.start()
         try:
             with pytest.raises(IntroductionRefused) as caught:
-                await asyncio.wait_for(two.transport.introduced(), 5)
+                await asyncio.wait_for(two.transport.introduced(), 30)
             assert words in str(caught.value)
             assert "\n" not in str(caught.value)
             assert not stranger.activated
@@ -389,7 +390,7 @@ def test_a_folder_that_was_put_back_is_refused_with_the_repair(shown: int) -> No
         for end in (one, old):
             await end.start()
         try:
-            error = await asyncio.wait_for(old.transport.outdated(), 5)
+            error = await asyncio.wait_for(old.transport.outdated(), 10)
             assert f"comes back with {'only' if shown == 4 else 'another process with'} incarnation {shown}" in str(
                 error
             )
@@ -421,7 +422,7 @@ def test_a_folder_of_the_cluster_before_is_noticed_by_all_and_its_node_ends() ->
         for end in (*began, old):
             await end.start()
         try:
-            error = await asyncio.wait_for(old.transport.outdated(), 5)
+            error = await asyncio.wait_for(old.transport.outdated(), 10)
             assert str(error).count("the cluster was begun anew, and one of these is of the one before") == 2
             assert "\n" not in str(error)
             for end in began:

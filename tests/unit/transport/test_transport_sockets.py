@@ -24,10 +24,13 @@ from paramserver.consensus.transport.sockets import wire
 from paramserver.consensus.transport.sockets.listener import UNKNOWN_MAX, Connection
 from paramserver.consensus.transport.sockets.threads import ALIGNMENT, FrameReader, FrameSender
 from paramserver.consensus.transport.sockets.wire import Hello, Origin
+from tests.unit.seeded import SEEDED
 from tests.unit.transport.network import CLUSTER, FAST, End, Folder, addresses, ends, until
 
-QUICK = replace(FAST, keepalive_ms=100, keepalive_timeout_ms=50, introduce_ms=200)
+QUICK = replace(FAST, keepalive_ms=100, keepalive_timeout_ms=50)
 """Silence is noticed after 150 ms."""
+PATIENT = replace(QUICK, keepalive_ms=2500)
+"""Where none is to be noticed: a busy machine may keep the thread that reads from running for a while."""
 
 
 def uuid(node: int) -> bytes:
@@ -172,7 +175,7 @@ def test_who_is_not_a_peer_is_refused_with_the_cause(channel: Channel, data: byt
 
 def test_who_says_nothing_is_not_waited_for() -> None:
     async def main() -> None:
-        async with alone(QUICK) as one, AsyncExitStack() as stack:
+        async with alone(replace(QUICK, introduce_ms=200)) as one, AsyncExitStack() as stack:
             waiting = [await stack.enter_async_context(by_hand(one)) for _ in range(UNKNOWN_MAX)]
             await asyncio.gather(*(each.ended() for each in waiting))
             async with by_hand(one) as more:
@@ -492,12 +495,13 @@ def test_frames_stop_when_another_folder_has_the_sender_s_place() -> None:
 def test_an_idle_connection_lives_on_beats() -> None:
     async def main() -> None:
         members = addresses(2)
-        both = [End(Folder(node), members, options=QUICK) for node in members]
+        both = [End(Folder(node), members, options=PATIENT) for node in members]
         for end in both:
             await end.start()
         try:
             await until(lambda: all(end.inbox.connections == [(3 - end.folder.node, False)] for end in both))
-            await asyncio.sleep(12 * QUICK.keepalive_timeout_ms / 1000)  # nothing happens, which is what is looked for
+            for _ in range(PATIENT.quiet_looks_max + 10):  # nothing happens, which is what is looked for
+                await asyncio.sleep(PATIENT.keepalive_timeout_ms / 1000)
             assert all(end.inbox.connections == [(3 - end.folder.node, False)] for end in both)
             assert all(end.transport.dropped["bulk_broken"] == 0 for end in both)
         finally:
@@ -511,9 +515,9 @@ def test_an_idle_connection_lives_on_beats() -> None:
 def test_a_peer_that_falls_silent_is_given_up(channel: Channel) -> None:
     async def main() -> None:
         async with alone(QUICK) as one, by_hand(one) as peer:
+            began = asyncio.get_running_loop().time()
             await peer.accepted(replace(GOOD, channel=channel))
             await peer.say(frame(beat(1))[:-1])
-            began = asyncio.get_running_loop().time()
             await peer.ended()
             assert asyncio.get_running_loop().time() - began > QUICK.keepalive_ms / 1000 - 0.02
             assert one.transport.dropped["connection_silent"] == 1
@@ -523,14 +527,13 @@ def test_a_peer_that_falls_silent_is_given_up(channel: Channel) -> None:
 
 def test_a_slow_link_is_not_taken_for_a_silent_one() -> None:
     data = frame(append(1, bytes(400_000)))
-    patient = replace(QUICK, keepalive_ms=1000)  # A busy machine may keep this test from running for a while.
 
     async def main() -> None:
-        async with alone(patient) as one, by_hand(one) as peer:
+        async with alone(PATIENT) as one, by_hand(one) as peer:
             await peer.accepted()
-            for at in range(30):  # For longer than silence is borne, less than the receiver is woken for.
-                await peer.say(data[1000 * at : 1000 * (at + 1)])
-                await asyncio.sleep(patient.keepalive_timeout_ms / 1000)
+            for at in range(60):  # For longer than silence is borne, less than the receiver is woken for.
+                await peer.say(data[500 * at : 500 * (at + 1)])
+                await asyncio.sleep(PATIENT.keepalive_timeout_ms / 1000)
             await peer.say(data[30_000:])
             await until(lambda: one.inbox.envelopes == [(2, append(1, bytes(400_000)))])
             assert one.transport.dropped["connection_silent"] == 0
@@ -563,7 +566,7 @@ def test_who_sends_notices_the_silence_of_who_receives(monkeypatch: pytest.Monke
             await until(lambda: one.inbox.connections[:1] == [(2, False)])
             payload = bytes(1 << 20)
             one.transport.send(2, Channel.BULK, [append(at, payload) for at in range(1, 40)])  # It fills the way.
-            await until(lambda: one.inbox.connections[1:2] == [(2, True)], seconds=2)
+            await until(lambda: one.inbox.connections[1:2] == [(2, True)])
             assert one.transport.dropped["connection_silent"] >= 1
         finally:
             await one.stop()
@@ -590,7 +593,7 @@ def test_hellos_and_verdicts_survive_the_way() -> None:
         wire.verdict_text_bytes(b"HTTP/1.1 400 Bad".ljust(wire.VERDICT_BYTES))
 
 
-@settings(max_examples=200, deadline=None)
+@settings(SEEDED, max_examples=200)
 @given(st.binary(min_size=wire.HELLO_BYTES, max_size=wire.HELLO_BYTES), st.integers(0, 8 * wire.HELLO_BYTES - 1))
 def test_random_and_damaged_heads_are_refused(data: bytes, bit: int) -> None:
     damaged = bytearray(wire.encode_hello(GOOD))
@@ -616,7 +619,7 @@ def test_a_link_ends_though_its_peer_is_heard_of_in_the_same_moment(turns: int) 
     """`asyncio.wait_for` forgot the cancellation, and a server that stopped waited for ever."""
 
     async def main() -> None:
-        async with alone(replace(FAST, reconnect_ms_min=5000, reconnect_ms_max=5000)) as one:
+        async with alone(replace(FAST, reconnect_ms_min=60_000, reconnect_ms_max=60_000)) as one:
             link = one.transport._links[2]
             link.peer_connected()
             await until(lambda: not link._sign_of_life.is_set())
@@ -624,7 +627,7 @@ def test_a_link_ends_though_its_peer_is_heard_of_in_the_same_moment(turns: int) 
             link.peer_connected()
             for _ in range(turns):
                 await asyncio.sleep(0)
-            async with asyncio.timeout(3):
+            async with asyncio.timeout(30):
                 await link.close()
 
     asyncio.run(main())

@@ -19,6 +19,7 @@ from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.optimizers.interface import CHUNK_ELEMENTS
 from paramserver.wire.spec import BLOCK_BYTES_MAX, codec_named
 from paramserver.wire.tree import TreeSum, tree_sum
+from tests.unit.seeded import SEEDED
 
 LOSSY = (Codec.BF16, Codec.FP16)
 SHAPES = {Codec.BF16: (8, -126, 127), Codec.FP16: (11, -14, 15)}
@@ -167,7 +168,7 @@ def bits32() -> Any:
 
 
 @pytest.mark.parametrize("codec", LOSSY)
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.lists(bits32(), min_size=1, max_size=40))
 def test_each_number_goes_to_the_nearest(codec: Codec, bits: list[int]) -> None:
     values = from_bits(*bits)
@@ -182,7 +183,7 @@ def test_each_number_goes_to_the_nearest(codec: Codec, bits: list[int]) -> None:
 
 
 @pytest.mark.parametrize("codec", tuple(Codec))
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.lists(bits32(), min_size=1, max_size=40))
 def test_what_is_not_finite_is_found_before_and_after_encoding(codec: Codec, bits: list[int]) -> None:
     values = from_bits(*bits)
@@ -265,7 +266,7 @@ def test_threads_do_not_share_scratch_memory() -> None:
 # --- sums -----------------------------------------------------------------------------------------------------------
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.lists(st.sampled_from((*Codec, None)), min_size=1, max_size=6), st.randoms(use_true_random=False))
 def test_encoded_contributions_sum_like_what_they_decode_to(kinds: list[Codec | None], random: Any) -> None:
     """Whatever order they come in, mixed with each other and with empty ones (S4 fixed-sum-tree)."""

@@ -23,6 +23,7 @@ from paramserver.wire.frames import (
     join_frame,
     split_frame,
 )
+from tests.unit.seeded import SEEDED
 
 numbers = st.integers(0, 2**62 - 1)
 payloads = st.one_of(st.binary(max_size=300), st.integers(0, 70_000).map(bytes))
@@ -60,7 +61,7 @@ HELLO = Hello(
 )
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(pushes)
 def test_push_round_trip(frame: PushFrame) -> None:
     data = encode_push(frame)
@@ -70,7 +71,7 @@ def test_push_round_trip(frame: PushFrame) -> None:
     assert decode_push(parsed.SerializeToString()) == frame
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(blocks)
 def test_block_round_trip(frame: BlockFrame) -> None:
     data = encode_block(frame)

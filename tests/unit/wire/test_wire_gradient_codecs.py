@@ -21,6 +21,7 @@ from paramserver.wire.gradient_codecs import (
     received,
 )
 from paramserver.wire.spec import BLOCK_BYTES_MAX, GradientCodec
+from tests.unit.seeded import SEEDED
 
 BOTH = tuple(GradientCodec)
 SIZES = [1, 31, 33, GROUP - 1, GROUP, GROUP + 1, 5 * GROUP + 77, codecs.PIECE_ELEMENTS + GROUP + 5]
@@ -74,7 +75,7 @@ def test_equal_floats_give_equal_bytes_on_every_machine(codec: GradientCodec, ex
 
 
 @pytest.mark.parametrize("codec", BOTH)
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=1, max_size=70))
 def test_what_is_finite_stays_finite_and_keeps_its_sign(codec: GradientCodec, values: list[float]) -> None:
     before = np.clip(np.array(values, np.float32), -codecs.LARGEST[Codec.BF16], codecs.LARGEST[Codec.BF16])

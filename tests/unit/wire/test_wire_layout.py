@@ -13,6 +13,7 @@ from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.layout import Layout
 from paramserver.wire.optimizers import sgd
 from paramserver.wire.spec import ModelSpec, TensorSpec
+from tests.unit.seeded import SEEDED
 
 
 def layout(*shapes: tuple[int, ...], block_bytes: int = 4096) -> Layout:
@@ -25,7 +26,7 @@ shapes = st.lists(
 )
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(shapes)
 def test_flatten_and_back(found: list[tuple[int, ...]]) -> None:
     place = layout(*found)
@@ -41,7 +42,7 @@ def test_flatten_and_back(found: list[tuple[int, ...]]) -> None:
         assert np.shares_memory(back[name], flat)
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(shapes)
 def test_every_element_is_in_exactly_one_block_and_one_tensor(found: list[tuple[int, ...]]) -> None:
     place = layout(*found)

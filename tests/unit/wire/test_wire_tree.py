@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.wire.tree import TreeSum, tree, tree_sum
+from tests.unit.seeded import SEEDED
 
 
 def values(rank: int, size: int = 6) -> np.ndarray:
@@ -51,7 +52,7 @@ def test_any_order_of_arrival_gives_the_same_bits(ranks: int) -> None:
         assert total.finish(out).tobytes() == expected
 
 
-@settings(deadline=None)
+@settings(SEEDED)
 @given(st.integers(1, 64), st.randoms(use_true_random=False), st.sets(st.integers(0, 63)))
 def test_with_empty_contributions_too(ranks: int, random: object, empty: set[int]) -> None:
     contributions = [None if rank in empty else values(rank) for rank in range(ranks)]

@@ -23,7 +23,7 @@ BLOCKS = 5
 
 def client_of(cluster: FakeCluster, **options: Any) -> Client:
     network: Any = functools.partial(FakeNetwork, cluster)
-    return connect(list(cluster.addresses.values()), network=network, **{"timeout": 5.0, **options})
+    return connect(list(cluster.addresses.values()), network=network, **{"timeout": 30.0, **options})
 
 
 def initial() -> dict[str, np.ndarray]:
@@ -39,7 +39,7 @@ def gradients(step: int, rank: int = 0) -> dict[str, np.ndarray]:
     return {name: np.full(shape, 1 + step + 10 * rank, np.float32) for name, shape in SHAPES.items()}
 
 
-def until(condition: Callable[[], Any], timeout_s: float = 5.0) -> Any:
+def until(condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:
     """The first true value of `condition`."""
     patience = Patience(timeout_s)
     while not (value := condition()):

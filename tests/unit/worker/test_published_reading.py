@@ -77,7 +77,7 @@ def connection(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @pytest.fixture
 def client() -> Iterator[Any]:
-    calls = Calls(0.2)
+    calls = Calls(30)
     yield SimpleNamespace(_calls=calls)
     calls.thread.stop()
 
@@ -92,6 +92,7 @@ def test_two_pulls_at_a_time_get_a_version_each(connection: Any) -> None:
         assert (weights.version, set(weights["w"])) == (version, {version})
 
 
+@pytest.mark.usefixtures("client_time")
 def test_following_reads_to_the_end_what_takes_longer_than_a_call(
     connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

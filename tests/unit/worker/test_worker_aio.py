@@ -28,7 +28,7 @@ def run(test: Callable[[FakeCluster], Awaitable[None]]) -> None:
 
 def connecting(cluster: FakeCluster, **options: Any) -> aio.Connecting:
     network: Any = functools.partial(FakeNetwork, cluster)
-    return aio.connect(list(cluster.addresses.values()), network=network, **{"timeout": 5.0, **options})
+    return aio.connect(list(cluster.addresses.values()), network=network, **{"timeout": 30.0, **options})
 
 
 async def model_of(client: aio.Client, **options: Any) -> aio.Model:
@@ -132,7 +132,7 @@ def test_a_pull_that_was_cancelled_writes_no_more() -> None:
             model = await model_of(client)
             out = model.buffer()
             pulling = asyncio.create_task(model.pull(version=5, out=out))
-            await asyncio.sleep(0.05)
+            await asyncio.to_thread(until, lambda: cluster.pulls)
             pulling.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await pulling

@@ -262,6 +262,7 @@ def test_row_13_a_rank_that_is_taken_or_is_none() -> None:
             other.model("demo", rank=7)
 
 
+@pytest.mark.usefixtures("client_time")
 def test_row_15_deadlines() -> None:
     with client_of(FakeCluster(), timeout=0.3) as client:
         model = model_of(client)

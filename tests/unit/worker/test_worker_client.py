@@ -60,6 +60,7 @@ def test_good_endpoints() -> None:
     assert parse_servers(["[::1]:7001"]) == ("[::1]:7001",)
 
 
+@pytest.mark.usefixtures("client_time")
 def test_an_unreachable_cluster_is_unavailable_with_the_reason() -> None:
     cluster = FakeCluster()
     for node in (1, 2, 3):
@@ -93,6 +94,7 @@ def test_calls_after_close_are_refused() -> None:
             call()
 
 
+@pytest.mark.usefixtures("client_time")
 def test_closing_many_models_waits_once_for_servers_that_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     plain, released = FakeNetwork.call, set[int]()
 
@@ -119,7 +121,7 @@ def test_closing_ends_a_step_in_flight() -> None:
     future = model.push_pull(gradients(0))
     client.close()
     with pytest.raises(errors.OutcomeUnknown, match="step 0 was given up: the model was closed while") as caught:
-        future.result(1)
+        future.result(30)
     assert (caught.value.step, caught.value.blocks) == (0, tuple(range(BLOCKS)))
 
 
@@ -165,6 +167,7 @@ def test_an_initialization_lease_that_is_lost_is_claimed_anew() -> None:
         assert cluster.models[1].init_epoch == 2
 
 
+@pytest.mark.usefixtures("client_time")
 def test_without_initial_values_it_waits_for_those_of_others() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:

@@ -244,6 +244,7 @@ def test_a_reader_gets_nothing_until_there_is_something_newer() -> None:
 @pytest.mark.parametrize(
     "options", [{}, {"min_version": 0}, {"consistency": paramserver.LINEARIZABLE}], ids=["newest", "least", "linear"]
 )
+@pytest.mark.usefixtures("client_time")
 def test_where_some_blocks_are_newer_all_of_them_come(options: dict[str, Any]) -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:

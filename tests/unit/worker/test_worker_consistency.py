@@ -33,6 +33,7 @@ def test_a_pull_says_how_new_it_must_be() -> None:
         assert not any(request.linearizable or request.bounded_ms for _, request in cluster.pulls)
 
 
+@pytest.mark.usefixtures("client_time")
 def test_without_a_quorum_a_linearizable_pull_ends_with_the_reason_and_a_bounded_one_while_it_is_new_enough() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:

@@ -182,11 +182,12 @@ def test_two_threads_of_a_client_do_not_take_the_lease_from_each_other() -> None
 
 
 def test_a_callback_that_takes_long_holds_up_nothing_but_the_next_one() -> None:
-    may_end, called = threading.Event(), []
-    with client_of(FakeCluster()) as client:
+    cluster, may_end, called = FakeCluster(), threading.Event(), []
+    with client_of(cluster) as client:
         model = model_of(client)
-        first = model.push_pull(gradients(0))
-        first.add_done_callback(lambda _: may_end.wait(30))
+        with cluster.lock:  # were the step done already, the callback would hold up this thread
+            first = model.push_pull(gradients(0))
+            first.add_done_callback(lambda _: may_end.wait(30))
         first.result()
         second = model.push_pull(gradients(1))
         second.add_done_callback(lambda _: called.append(1))

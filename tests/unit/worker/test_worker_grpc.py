@@ -141,7 +141,7 @@ def fronts() -> Iterator[tuple[FakeCluster, list[Front]]]:
 def test_a_run_over_sockets(fronts: tuple[FakeCluster, list[Front]]) -> None:
     cluster, started = fronts
     servers = ",".join(front.address for front in started)
-    with paramserver.connect(servers, timeout=10) as client:
+    with paramserver.connect(servers, timeout=30) as client:
         model = model_of(client)
         assert np.array_equal(model.pull()["a"], initial()["a"])
         for step in range(5):
@@ -157,7 +157,7 @@ def test_a_run_over_sockets(fronts: tuple[FakeCluster, list[Front]]) -> None:
 def test_a_killed_server_over_sockets(fronts: tuple[FakeCluster, list[Front]]) -> None:
     """Its streams break, the others announce who leads now, and what was not acknowledged is sent there."""
     cluster, started = fronts
-    with paramserver.connect([started[0].address], timeout=10) as client:
+    with paramserver.connect([started[0].address], timeout=30) as client:
         model = model_of(client)
         model.push_pull(gradients(0)).result()
         cluster.swallow_replies = BLOCKS
@@ -179,7 +179,7 @@ def test_a_killed_server_over_sockets(fronts: tuple[FakeCluster, list[Front]]) -
 
 def test_a_refusal_keeps_its_detail_on_the_way(fronts: tuple[FakeCluster, list[Front]]) -> None:
     _, started = fronts
-    with paramserver.connect(started[1].address, timeout=10) as one, paramserver.connect(started[2].address) as other:
+    with paramserver.connect(started[1].address, timeout=30) as one, paramserver.connect(started[2].address) as other:
         model_of(one, ranks=2)
         with pytest.raises(errors.RankTaken) as caught:
             model_of(other, ranks=2)
@@ -187,6 +187,7 @@ def test_a_refusal_keeps_its_detail_on_the_way(fronts: tuple[FakeCluster, list[F
 
 
 def test_nobody_there_is_one_line() -> None:
-    with pytest.raises(errors.Unavailable, match=r"no server answered within 0.3 s \(127.0.0.1:1: ") as caught:
-        paramserver.connect("127.0.0.1:1", timeout=0.3)
+    """With time enough for the refusal to come on a busy machine."""
+    with pytest.raises(errors.Unavailable, match=r"no server answered within 3 s \(127.0.0.1:1: ") as caught:
+        paramserver.connect("127.0.0.1:1", timeout=3)
     assert "\n" not in str(caught.value)

@@ -111,6 +111,7 @@ def test_a_stream_that_broke_sends_again_what_was_ready_and_no_more(fault: str) 
     assert applied_once(cluster, 1)
 
 
+@pytest.mark.usefixtures("client_time")
 def test_a_finish_that_ran_out_of_time_goes_on_with_wait() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
@@ -365,7 +366,7 @@ def test_awaited() -> None:
 
     async def run() -> None:
         async with aio.connect(
-            list(cluster.addresses.values()), network=lambda: FakeNetwork(cluster), timeout=5
+            list(cluster.addresses.values()), network=lambda: FakeNetwork(cluster), timeout=30
         ) as client:
             model = await client.model(
                 "demo", SHAPES, optimizer=paramserver.sgd(0.5), rank=0, initial=initial, block_bytes=4096

@@ -13,10 +13,14 @@ from paramserver.worker.concurrency.event_loop import LoopThread, outcome
 @pytest.mark.usefixtures("interruptible")
 def test_ctrl_c_that_does_not_wake_the_wait_is_noticed() -> None:
     """`interrupt_main` is a signal that came just before the system call: it is pending, and nothing wakes."""
-    main = threading.Timer(0.2, _thread.interrupt_main)
-    main.start()
-    with pytest.raises(KeyboardInterrupt):
+
+    def wait() -> None:
+        # Started where it is expected: an interrupt that came before would end the whole run.
+        threading.Timer(0.2, _thread.interrupt_main).start()
         outcome(concurrent.futures.Future(), 3600)
+
+    with pytest.raises(KeyboardInterrupt):
+        wait()
 
 
 def test_a_wait_ends_with_its_result_its_error_or_its_time() -> None:

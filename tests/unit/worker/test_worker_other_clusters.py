@@ -88,9 +88,10 @@ def client_of(
     cluster: FakeCluster, taken: dict[str, Any], servers: list[str] | None = None, asked: Counter[str] | None = None
 ) -> Client:
     network: Any = partial(Street, cluster, taken, Counter() if asked is None else asked)
-    return connect(servers or list(cluster.addresses.values()), network=network, timeout=5)
+    return connect(servers or list(cluster.addresses.values()), network=network, timeout=30)
 
 
+@pytest.mark.usefixtures("client_time")
 def test_training_goes_on_when_an_address_was_given_to_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "LOOK_AGAIN_MS", 300)
     monkeypatch.setattr(network, "FOREIGN_S", 0.6)
@@ -184,6 +185,7 @@ def test_a_node_whose_address_was_given_away_does_not_make_a_list_of_two_cluster
         assert model_of(client).push_pull(gradients(0)).result().version == 1
 
 
+@pytest.mark.usefixtures("client_time")
 def test_a_slow_server_of_the_same_cluster_is_not_waited_for() -> None:
     class Slow(FakeNetwork):
         async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
@@ -207,6 +209,6 @@ def test_servers_of_the_release_before_serve_as_they_did() -> None:
             return await super().call(address, method, request, timeout_s)
 
     network: Any = partial(Before, cluster)
-    with connect(list(cluster.addresses.values()), network=network, timeout=5) as client:
+    with connect(list(cluster.addresses.values()), network=network, timeout=30) as client:
         assert model_of(client).push_pull(gradients(0)).result().version == 1
     assert sent == {None, ClusterIdentity(CLUSTER)}

@@ -25,6 +25,9 @@ from paramserver.worker.transport.retry import RETRIES_AT_ONCE, RETRIES_PER_S
 from tests.unit.worker.fake import CLUSTER, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import gradients, model_of, until
 
+# Whom a pull asks depends on how long replicas took, and on how long ago they failed.
+pytestmark = pytest.mark.usefixtures("client_time")
+
 ELEMENTS = 60 * 1024
 """60 blocks of 4 KiB, 20 in each of three groups."""
 PIECE_BLOCKS = 4

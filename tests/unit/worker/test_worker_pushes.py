@@ -48,6 +48,7 @@ def test_a_push_says_what_an_earlier_life_had_brought() -> None:
         assert model.push(gradients(0)).result() == Pushed(step=0, version=1, duplicates=2, duplicate=False)
 
 
+@pytest.mark.usefixtures("client_time")
 def test_a_push_that_ran_out_of_time_goes_on_with_wait() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from paramserver.worker.reference.config import TrainConfig, parse_optimizer
 from paramserver.worker.reference.events import Connected, DataLoaded, Ended, Event, Resumed, Started, StepDone, Waiting
 from paramserver.worker.reference.mlp import Mlp
 from paramserver.worker.reference.train import TrainResult, train
+from tests.unit.skipping import Clock
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 from tests.unit.worker.idx_files import write
 
@@ -33,9 +35,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 
     monkeypatch.setattr(loop, "connect", on_fake)
     monkeypatch.setattr(loop, "keep_memory", lambda: "")
-    monkeypatch.setattr(loop, "REPORT_S", 0.1)
-    monkeypatch.setattr(loop, "ATTEMPT_S", 0.3)
     return fake
+
+
+@pytest.fixture
+def training_time(client_time: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It waits only where the test makes it wait."""
+    monkeypatch.setattr(loop, "time", SimpleNamespace(monotonic=client_time))
 
 
 def config(folder: Path, **options: Any) -> TrainConfig:
@@ -113,6 +119,7 @@ def test_a_worker_whose_rank_went_to_another_one_takes_a_free_one(cluster: FakeC
     assert result.step == 20
 
 
+@pytest.mark.usefixtures("training_time")
 def test_it_says_how_many_workers_are_missing(cluster: FakeCluster, tmp_path: Path) -> None:
     """bad input: min_workers above who is there."""
     said: list[str] = []
@@ -132,6 +139,7 @@ def test_it_says_how_many_workers_are_missing(cluster: FakeCluster, tmp_path: Pa
     assert not any("held by any worker" in why or "absent_ranks" in why for why in said), said
 
 
+@pytest.mark.usefixtures("training_time")
 def test_it_says_why_it_waits_and_goes_on(cluster: FakeCluster, tmp_path: Path) -> None:
     events: list[Event] = []
 
@@ -148,7 +156,6 @@ def test_it_says_why_it_waits_and_goes_on(cluster: FakeCluster, tmp_path: Path) 
 
     result = train(config(tmp_path, steps=12), outage)
     assert result.step == 12
-    # The first one may be from before the step was begun, where the machine is busy.
     waiting = next(event for event in of(Waiting, events) if "have no leader" in event.why)
     assert waiting.step == 6
     assert "groups 2, 3 have no leader" in waiting.why
@@ -156,10 +163,11 @@ def test_it_says_why_it_waits_and_goes_on(cluster: FakeCluster, tmp_path: Path) 
     assert of(Resumed, events)[0].step == 6
 
 
+@pytest.mark.usefixtures("training_time")
 def test_it_names_the_ranks_that_nobody_holds(cluster: FakeCluster, tmp_path: Path) -> None:
     events: list[Event] = []
     with pytest.raises(errors.DeadlineExceeded):
-        train(config(tmp_path, ranks=3, patience_s=0.4), events.append)
+        train(config(tmp_path, ranks=3, patience_s=1.5 * loop.ATTEMPT_S), events.append)
     assert any("ranks 1, 2 not held by any worker" in event.why for event in of(Waiting, events))
 
 

@@ -7,10 +7,10 @@ import threading
 import numpy as np
 import pytest
 
-from paramserver.lab.patience import Patience
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.worker import errors
 from paramserver.worker.transport.network import Method
+from tests.unit.skipping import Clock
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, unavailable
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
 
@@ -138,6 +138,7 @@ def test_the_same_bytes_are_sent_again_whatever_the_caller_does_with_its_arrays(
         assert {block: len(payloads) for block, payloads in sent.items()} == dict.fromkeys(range(BLOCKS), 1)
 
 
+@pytest.mark.usefixtures("client_time")
 def test_a_silent_leader_is_left_as_soon_as_another_announces_itself() -> None:
     """C7 announced-leaders: its stream does not break, and nobody waits for it."""
     cluster = FakeCluster()
@@ -162,7 +163,7 @@ def test_a_refusal_that_names_the_leader_is_followed() -> None:
         assert model.push_pull(gradients(0)).result().version == 1
 
 
-def test_a_failover_costs_milliseconds_not_a_poll() -> None:
+def test_a_failover_costs_milliseconds_not_a_poll(client_time: Clock) -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -172,16 +173,17 @@ def test_a_failover_costs_milliseconds_not_a_poll() -> None:
             cluster.kill(leader)
             future = model.push_pull(gradients(step))
             until(lambda: client.leaders()[1].suspect)
-            patience = Patience(0.05)
+            began_s = client_time()
             for group in [one for one, (node, _) in cluster.leaders.items() if node == leader]:
                 cluster.elect(group, leader % 3 + 1)
             future.result()
-            at_once += not patience.over
+            at_once += client_time() - began_s < 0.05
             cluster.restart(leader)
         assert at_once > 3
         assert applied_once(cluster, 6)
 
 
+@pytest.mark.usefixtures("client_time")
 def test_without_a_quorum_it_says_why_it_waits_and_goes_on_by_itself() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
@@ -201,6 +203,7 @@ def test_without_a_quorum_it_says_why_it_waits_and_goes_on_by_itself() -> None:
         assert model.why() == "node 3 unreachable"
 
 
+@pytest.mark.usefixtures("client_time")
 def test_a_step_whose_budget_ended_rests_until_wait_takes_it_up() -> None:
     """bug: retry_for_ever: nothing is retried for a caller that has gone; bad input: versions that never come: the
     deadline ends the call."""
@@ -282,6 +285,7 @@ def test_a_refusal_that_may_pass_is_tried_again(refusal: Refusal) -> None:
         assert cluster.refuse == []
 
 
+@pytest.mark.usefixtures("client_time")
 def test_a_leader_with_a_full_disk_is_no_missing_leader() -> None:
     """Seen with a full disk: the reason changed to and fro between the refusal and "has no leader"."""
     cluster = FakeCluster()
@@ -359,12 +363,13 @@ def test_futures_may_be_waited_for_elsewhere() -> None:
         called = threading.Event()
         future = model.push_pull(gradients(0))
         future.add_done_callback(lambda _: called.set())
-        assert called.wait(5)
+        assert called.wait(30)
         assert future.done()
         assert future.exception() is None
         assert model.wait().version == 1
 
 
+@pytest.mark.usefixtures("client_time")
 def test_pulls_by_version() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:

@@ -60,6 +60,7 @@ def bits(arrays: Any) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("kind", ["Tensors", "arrays"])
 @pytest.mark.parametrize("want", [{}, {"min_version": 0}, {"version": 1}], ids=["newest", "min_version", "version"])
+@pytest.mark.usefixtures("client_time")
 def test_a_pull_that_ran_out_of_time_has_touched_nothing(client: Client, kind: str, want: dict[str, int]) -> None:
     model = model_of(client)
     out: Any = model.pull() if kind == "Tensors" else own_arrays()
@@ -118,6 +119,7 @@ def test_ctrl_c_while_it_is_copied_waits_for_the_rest(client: Client, monkeypatc
 
 
 @pytest.mark.parametrize("kind", ["Tensors", "arrays"])
+@pytest.mark.usefixtures("client_time")
 def test_a_step_that_ran_out_of_time_has_touched_nothing(kind: str) -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
@@ -138,6 +140,7 @@ def test_a_step_that_ran_out_of_time_has_touched_nothing(kind: str) -> None:
             assert np.array_equal(out[name], after[name])
 
 
+@pytest.mark.usefixtures("client_time")
 def test_a_deadline_leaves_no_one_who_writes_later() -> None:
     """What comes when nobody waits is kept, and copied for who waits next."""
     cluster = FakeCluster()

@@ -1,0 +1,57 @@
+"""For tests of what a client on the fake cluster has done when a short time is over.
+
+Its time passes only while the test waits, for a result or in `until`, and nobody has work. For one client at a time,
+used by the test's own thread.
+"""
+
+from __future__ import annotations
+
+import threading
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from paramserver.worker import client, futures
+from paramserver.worker.concurrency import event_loop
+from paramserver.worker.transport.retry import Budget
+from tests.unit.skipping import Clock, skip_waits
+from tests.unit.worker import helpers
+
+
+def skip_client_waits(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    """Of clients that connect from now on."""
+    clock, loops, earlier = Clock(), list[Any](), set(threading.enumerate())
+
+    class Loop(event_loop._Loop):
+        def __init__(self) -> None:
+            super().__init__()
+            self.awaited: threading.Event | None = None
+            skip_waits(self, clock, self.all_wait)
+            loops.append(self)
+
+        def all_wait(self) -> bool:
+            if self.awaited is None or self.awaited.is_set():
+                return False
+            return all(one.name != "paramserver-apart" for one in set(threading.enumerate()) - earlier)
+
+        def wait(self, over: threading.Event, seconds: float) -> None:
+            def begin() -> None:
+                self.call_later(seconds, over.set)
+                self.awaited = over
+
+            self.call_soon_threadsafe(begin)
+            over.wait()
+
+    def outcome(job: Any, timeout_s: float) -> Any:
+        over = threading.Event()
+        job.add_done_callback(lambda _: over.set())
+        job._thread._loop.wait(over, timeout_s)
+        return job.result(0)
+
+    monkeypatch.setattr(event_loop, "_Loop", Loop)
+    monkeypatch.setattr(Budget.__init__, "__defaults__", (clock,))
+    monkeypatch.setattr(futures, "outcome", outcome)
+    monkeypatch.setattr(client, "outcome", outcome)
+    monkeypatch.setattr(helpers, "time", SimpleNamespace(sleep=lambda for_s: loops[-1].wait(threading.Event(), for_s)))
+    return clock
