@@ -6,12 +6,14 @@ import hashlib
 import os
 import queue
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import grpc
 import numpy as np
 
+from paramserver.admin import status
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.patience import Patience
 from paramserver.v1 import paramserver_pb2 as pb
@@ -21,7 +23,44 @@ from paramserver.wire.checksum import crc32c
 
 BLOCK_BYTES = 4096
 BLOCK_ELEMENTS = BLOCK_BYTES // 4
-TIMEOUT_S = 10.0
+TIMEOUT_S = 60.0
+"""Of calls that are to succeed, and the whole life of a stream: gRPC's deadlines do not stretch on a busy machine."""
+LEADER_S = 20.0
+SLOW_ELECTIONS = ("--election-timeout-ms", "4000", "--heartbeat-ms", "200")
+STEADY = (*SLOW_ELECTIONS, "--prefer-after-ms", "0")
+"""Flags with which leaders stay, also where a process or a disk stands still for some seconds."""
+LONG_LEASE_MS = 600_000
+LONG_LEASE = ("--lease-ms", str(LONG_LEASE_MS))
+"""This client renews no lease by itself."""
+
+
+def caught_up(cluster: Cluster) -> None:
+    """Wait until every replica knows its leader, and has applied all that was acknowledged before this call."""
+
+    def level() -> bool:
+        nodes = status.reached(cluster.statuses(timeout_s=TIMEOUT_S))
+        replicas = [one for node in nodes for one in node.groups]
+        led = {(one.group, one.term): one.commit_index for one in replicas if one.serving}
+        return (
+            len(nodes) == len(cluster.servers)
+            and all(node.groups for node in nodes)
+            and all(one.leader_node and (one.group, one.term) in led for one in replicas)
+            and all(one.applied_index >= led[one.group, one.term] for one in replicas)
+        )
+
+    cluster.wait_for(level, "all replicas to catch up", TIMEOUT_S, poll_s=0.2)
+
+
+def preferred_leaders(cluster: Cluster) -> dict[int, int]:
+    """Group -> the node that leadership returns to. Who wins the first election is a matter of chance."""
+    caught_up(cluster)
+    node = status.reached(cluster.statuses(timeout_s=TIMEOUT_S))[0]
+    return {one.group: one.members[0].node for one in node.groups}
+
+
+def sends_on(error: Any) -> bool:
+    """Whether the protocol has a client ask again, at whoever leads then."""
+    return error.code() is grpc.StatusCode.UNAVAILABLE or "leadership is being handed" in (error.details() or "")
 
 
 def spec(name: str = "digits", *, blocks: int = 6, ranks: int = 2, rate: float = 0.5, **fields: Any) -> pb.ModelSpec:
@@ -110,7 +149,7 @@ class Client:
 
     def call(self, method: str, request: Any) -> Any:
         """Sent again until a leader answers; other refusals are raised."""
-        patience = Patience(TIMEOUT_S)
+        patience = Patience(LEADER_S)
         addresses = list(self._cluster.addresses.values())
         while True:
             for address in tuple(addresses):
@@ -118,9 +157,7 @@ class Client:
                     stub: Any = services.CatalogueStub(self.channel(address))
                     return getattr(stub, method)(request, timeout=TIMEOUT_S)
                 except grpc.RpcError as error:
-                    moves = "leadership is being handed" in (error.details() or "")
-                    again = moves or error.code() is grpc.StatusCode.UNAVAILABLE
-                    if not again or patience.over:
+                    if not sends_on(error) or patience.over:
                         raise
             time.sleep(0.02)
 
@@ -147,16 +184,33 @@ class Client:
         identity = {"model": model.model, "generation": model.generation}
         claim = self.command("ClaimInitialization", pb.ClaimInitializationRequest, **identity)
         assert claim.granted
-        for shard in model.shards:
+
+        def fill(shard: Any, again: bool) -> None:
             stream = self.stream(model, shard.group, initialization_epoch=claim.epoch, method="Initialize")
             assert stream.receive().header.status == pb.STREAM_OPEN
             for block in range(shard.first_block, shard.first_block + shard.blocks):
                 stream.push(block, 0, block_of(weights, block), kind=pb.INITIAL)
-            stored = stream.finish()
-            assert [frame.header.status for frame in stored] == [pb.STORED] * shard.blocks
+            stored = [frame.header.status for frame in stream.finish()]
+            assert len(stored) == shard.blocks
+            assert set(stored) <= ({pb.STORED, pb.DUPLICATE} if again else {pb.STORED})
+
+        for shard in model.shards:
+            self.following_leaders(partial(fill, shard))
         return self.command("OpenModel", pb.OpenModelRequest, **identity, epoch=claim.epoch)
 
     # --- data
+
+    def following_leaders(self, send: Callable[[bool], None]) -> None:
+        """A change of leader ends streams, and a client sends the same to the next one. `send` is told if it does."""
+        patience, again = Patience(LEADER_S), False
+        while True:
+            try:
+                return send(again)
+            except grpc.RpcError as error:
+                if not sends_on(error) or patience.over:
+                    raise
+            again = True
+            time.sleep(0.05)
 
     def stream(
         self, opened: pb.ModelDescription, at_group: int, *, method: str = "PushPull", node: int = 0, **fields: Any

@@ -10,10 +10,12 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.admin import loads
+from paramserver.admin import loads, status
 from paramserver.admin.loads import NodeTotal
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.model import Model
+from paramserver.worker.pull import replicas
+from tests.process.raw_client import SLOW_ELECTIONS, caught_up, preferred_leaders
 from tests.process.small import SMALL
 
 GROUPS = 6
@@ -26,9 +28,24 @@ pytestmark = pytest.mark.timeout(90)
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(options=ServerOptions(flags=(*SMALL.flags, "--groups", str(GROUPS)), zones=ZONES)) as cluster:
-        cluster.await_leaders(range(GROUPS + 1))
+    # What is sent again to a new leader counts twice: leaders get to their places first, and stay there.
+    flags = (*SMALL.flags, *SLOW_ELECTIONS, "--prefer-after-ms", "500", "--groups", str(GROUPS))
+    with Cluster(options=ServerOptions(flags=flags, zones=ZONES)) as cluster:
+        await_preferred(cluster)
         yield cluster
+
+
+def await_preferred(cluster: Cluster) -> None:
+    preferred = preferred_leaders(cluster)
+    cluster.wait_for(
+        lambda: status.leaders(cluster.statuses(timeout_s=60)) == preferred, "leaders in their places", poll_s=0.2
+    )
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where blocks are counted, none is asked for elsewhere because a server was silent for a moment."""
+    monkeypatch.setattr(replicas, "SILENCE_FIRST_S", 60.0)
 
 
 def values() -> dict[str, np.ndarray]:
@@ -43,25 +60,32 @@ def create(client: paramserver.Client, name: str) -> Model:
 
 def pulled(cluster: Cluster) -> dict[int, int]:
     """Node -> blocks sent to pulls since it was started."""
-    return {total.node: total.load.pulls for total in loads.by_node(cluster.statuses())}
+    return {total.node: total.load.pulls for total in loads.by_node(cluster.statuses(timeout_s=60))}
 
 
+def pulled_since(cluster: Cluster, before: dict[int, int], least: int) -> dict[int, int]:
+    """A client may have a block before its server has counted it."""
+    cluster.wait_for(lambda: sum(pulled(cluster).values()) - sum(before.values()) >= least, "blocks to be counted")
+    return {node: count - before[node] for node, count in pulled(cluster).items()}
+
+
+@pytest.mark.usefixtures("patient")
 def test_blocks_and_leaders_are_even_and_status_says_what_they_hold_and_do(cluster: Cluster) -> None:
     with paramserver.connect(cluster.endpoints) as client:
         model = create(client, "even")
-        before = {total.node: total.load for total in loads.by_node(cluster.statuses())}
+        before = {total.node: total.load for total in loads.by_node(cluster.statuses(timeout_s=60))}
         weights = model.push_pull({"w": np.ones(ELEMENTS, np.float32)}).result()
         assert np.array_equal(weights["w"], values()["w"] - 1)
-        assert client.zones == ZONES
+        cluster.wait_for(lambda: client.zones == ZONES, "the zones")
 
         def even() -> tuple[NodeTotal, ...] | None:
-            totals = loads.by_node(cluster.statuses())
+            totals = loads.by_node(cluster.statuses(timeout_s=60))
             return totals if all(len(total.leads) == GROUPS // 3 for total in totals) else None
 
         nodes = cluster.wait_for(even, "each node to lead as many groups")
         assert [total.blocks_led for total in nodes] == [BLOCKS // 3] * 3
         assert [total.zone for total in nodes] == list(ZONES.values())
-        groups = loads.by_group(cluster.statuses())
+        groups = loads.by_group(cluster.statuses(timeout_s=60))
         assert [total.group for total in groups] == list(range(1, GROUPS + 1))
         assert [total.weight_bytes for total in groups] == [ELEMENTS * 4 // GROUPS] * GROUPS
         did = [(total.load, before[total.node]) for total in nodes]
@@ -69,15 +93,16 @@ def test_blocks_and_leaders_are_even_and_status_says_what_they_hold_and_do(clust
         assert sum(now.returned_bytes - then.returned_bytes for now, then in did) == ELEMENTS * 4
         assert sum(now.pushes - then.pushes for now, then in did) == BLOCKS
         assert all(now.pulls == then.pulls for now, then in did), "what a push returns stays on its stream"
-        told = cluster.command("status", "--json")
+        told = cluster.command("status", "--timeout", "30", "--json")
         assert told.returncode == 0
         load = json.loads(told.stdout)["load"]
         assert [one["blocks"] for one in load["groups"]] == [BLOCKS // GROUPS] * GROUPS
-        text = cluster.command("status").stdout
+        text = cluster.command("status", "--timeout", "30").stdout
         assert "blocks led" in text
         assert "east" in text
 
 
+@pytest.mark.usefixtures("patient")
 def test_nearest_pulls_come_from_the_zone(cluster: Cluster) -> None:
     with (
         paramserver.connect(cluster.endpoints) as trainer,
@@ -86,47 +111,49 @@ def test_nearest_pulls_come_from_the_zone(cluster: Cluster) -> None:
         create(trainer, "near")
         model = client.model("near")
         cluster.wait_for(lambda: client.zones == ZONES, "the zones")
+        cluster.wait_for(lambda: not client.unreachable(), "connections to all servers")
+        caught_up(cluster)
         before = pulled(cluster)
         assert np.array_equal(model.pull(version=0)["w"], values()["w"])
-        after = pulled(cluster)
-        assert after[1] == before[1]
-        assert sum(after.values()) - sum(before.values()) == BLOCKS
+        counts = pulled_since(cluster, before, BLOCKS)
+        assert (counts[1], sum(counts.values())) == (0, BLOCKS)
 
 
+@pytest.mark.usefixtures("patient")
 def test_pulls_are_spread_and_go_on_when_a_follower_is_killed(cluster: Cluster) -> None:
     with paramserver.connect(cluster.endpoints) as trainer, paramserver.connect(cluster.endpoints) as client:
         create(trainer, "spread")
         model = client.model("spread")
         cluster.wait_for(lambda: not client.unreachable(), "connections to all servers")
+        caught_up(cluster)
         before = pulled(cluster)
         rounds = 6
         for _ in range(rounds):
             assert np.array_equal(model.pull(version=0)["w"], values()["w"])
-        counts = {node: count - before[node] for node, count in pulled(cluster).items()}
+        counts = pulled_since(cluster, before, rounds * BLOCKS)
         assert sum(counts.values()) == rounds * BLOCKS, "each block came once"
         assert min(counts.values()) >= rounds * BLOCKS // 6, f"all three served: {counts}"
 
-        done, failures, after_kill = threading.Event(), list[BaseException](), threading.Semaphore(0)
+        done, failures, pulls = threading.Event(), list[BaseException](), list[None]()
 
         def read() -> None:
             try:
                 while not done.is_set():
-                    assert np.array_equal(model.pull(version=0, timeout=20)["w"], values()["w"])
-                    after_kill.release()
+                    assert np.array_equal(model.pull(version=0, timeout=60)["w"], values()["w"])
+                    pulls.append(None)
             except BaseException as error:
                 failures.append(error)
-                after_kill.release()
 
         reader = threading.Thread(target=read)
         reader.start()
         try:
-            assert after_kill.acquire(timeout=20)
+            cluster.wait_for(lambda: bool(pulls or failures), "a first pull")
             cluster.kill(3)
-            for _ in range(30):
-                assert after_kill.acquire(timeout=20)
+            enough = len(pulls) + 10
+            cluster.wait_for(lambda: len(pulls) >= enough or bool(failures), "pulls without node 3")
         finally:
             done.set()
-            reader.join(30)
+            reader.join()
             cluster.start_server(3)
         assert not failures
 
@@ -142,24 +169,28 @@ def test_readers_get_one_version_of_all_blocks_while_training_goes_on(cluster: C
         def train() -> None:
             try:
                 while not done.is_set():
-                    trained.push_pull({"w": np.ones(ELEMENTS, np.float32)}).result(20)
+                    trained.push_pull({"w": np.ones(ELEMENTS, np.float32)}).result(60)
             except BaseException as error:
                 failures.append(error)
 
         training = threading.Thread(target=train)
         training.start()
-        versions = []
+        versions: list[int] = []
+
+        def enough() -> bool:
+            """It was trained meanwhile, and every node has served."""
+            if len(versions) < 20 or len(set(versions)) < 3:
+                return False
+            return all(count > before[node] for node, count in pulled(cluster).items())
+
         try:
-            for _ in range(20):
-                weights = model.pull(timeout=20)
+            while not failures and not enough():
+                weights = model.pull(timeout=60)
                 assert set(weights.versions) == {weights.version}
                 assert np.array_equal(weights["w"], values()["w"] - weights.version)
                 versions.append(weights.version)
         finally:
             done.set()
-            training.join(30)
+            training.join()
         assert not failures
         assert versions == sorted(versions)
-        assert versions[-1] > versions[0], "it was trained meanwhile"
-        after = pulled(cluster)
-        assert all(after[node] > before[node] for node in after)

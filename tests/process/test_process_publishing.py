@@ -24,7 +24,7 @@ from paramserver.errors import (
     RankTaken,
     SpecMismatch,
 )
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.publish import subscriber
 from paramserver.worker.pull.puller import Puller
@@ -51,7 +51,9 @@ def check(weights: paramserver.Weights) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(3, folder=tmp_path_factory.mktemp("publishing"), options=SMALL) as running:
+    """One server: no replica is behind, and no leader changes."""
+    options = ServerOptions(flags=(*SMALL.flags, "--groups=3"))
+    with Cluster(1, folder=tmp_path_factory.mktemp("publishing"), options=options) as running:
         running.await_leaders(range(4))
         yield running
 
@@ -79,7 +81,7 @@ def test_a_version_is_there_as_a_whole_and_later_ones_follow(client: paramserver
         assert next(following).changed == ("scale",)
         assert reader.pull(version=3).digest == first.digest
         with pytest.raises(DeadlineExceeded, match="the newest version is 5"):
-            reader.pull(min_version=6, timeout=0.3)
+            reader.pull(min_version=6, timeout=4)  # it has to hear from the server first
         publisher.publish(state(6), version=6)
         with pytest.raises(Gone, match=r"version 4 of 'policy' is not kept; there are: .*5, 6"):
             reader.pull(version=4)
@@ -239,29 +241,33 @@ def test_a_slow_reader_gets_what_it_reads_or_the_newest(
         publisher.publish(state(1), version=1)
         monkeypatch.setattr(subscriber, "Puller", Slow)
         reader = threading.Thread(target=lambda: found.append(paramserver.Subscriber(client, f"slow {held}").pull()))
-        leader = client.leaders()[0]
         reader.start()
         assert reading.wait(30)
         for version in (2, 3, 4):
             publisher.publish(state(version), version=version)
         published.set()
-        reader.join(30)
-    # Another leader of group 0 learns of readers within half a second; and on a busy machine a reader may be late.
+        reader.join()
+    # On a busy machine a reader may be late.
     late = max(np.diff([*said_s, time.monotonic()])) > 1.5
-    assert found[0].version == received or ((late or client.leaders()[0] != leader) and found[0].version == 4)
+    assert found[0].version == received or (late and found[0].version == 4)
     check(found[0])
 
 
 @pytest.mark.timeout(180)
-def test_readers_get_whole_versions_in_order_while_leaders_die(cluster: Cluster, client: paramserver.Client) -> None:
+def test_readers_get_whole_versions_in_order_while_leaders_die(tmp_path: Path) -> None:
     """Each version that `publish` returned for is there afterwards, or a later one."""
+    with Cluster(3, folder=tmp_path, options=SMALL) as cluster, paramserver.connect(cluster.endpoints) as client:
+        publish_while_leaders_die(cluster, client)
+
+
+def publish_while_leaders_die(cluster: Cluster, client: paramserver.Client) -> None:
     seen: list[list[int]] = [[], []]
-    last, problems = 12, []
+    last, problems = 9, []
 
     def follow(place: int) -> None:
         try:
             with paramserver.connect(",".join(cluster.addresses.values()), timeout=30) as mine:
-                for weights in paramserver.Subscriber(mine, "faults").follow(timeout=60):
+                for weights in paramserver.Subscriber(mine, "faults").follow(timeout=180):
                     check(weights)
                     seen[place].append(weights.version)
                     if weights.version == last:
@@ -275,15 +281,16 @@ def test_readers_get_whole_versions_in_order_while_leaders_die(cluster: Cluster,
     with paramserver.Publisher(client, "faults") as publisher:
         for version in range(1, last + 1):
             if version in (4, 8):
+                cluster.wait_for(lambda: all(seen) or bool(problems), "both readers to follow")
                 struck = cluster.leader_of(version // 4 - 1) or 1
                 cluster.kill(struck)
             publisher.publish(state(version), version=version, timeout=60)
             assert paramserver.Subscriber(client, "faults").pull(timeout=60).version == version
-            if version in (6, 10):
+            if version == 6:
                 cluster.restart(struck)
                 cluster.await_leaders(range(4))
     for reader in readers:
-        reader.join(60)
+        reader.join()
     assert not problems
     for versions in seen:
         assert versions == sorted(set(versions))

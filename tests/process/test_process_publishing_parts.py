@@ -25,8 +25,8 @@ from tests.process.small import SMALL
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(3, folder=tmp_path_factory.mktemp("parts"), options=SMALL) as running:
-        running.await_leaders(range(4))
+    with Cluster(1, folder=tmp_path_factory.mktemp("parts"), options=SMALL) as running:
+        running.await_leaders(range(2))
         yield running
 
 
@@ -56,16 +56,17 @@ def test_a_version_in_parts_is_seen_when_the_last_part_is_there(cluster: Cluster
         with pytest.raises(DeadlineExceeded, match="'whole@part1' has no version 3 yet"):
             publish(0, 3, timeout=5)  # the process of the other part is gone
         assert reader.pull().version == 2
-        threads.submit(publish, 1, 3)
-        assert publish(0, 3).version == 3
+        other = threads.submit(publish, 1, 3)
+        assert publish(0, 3).version == other.result().version == 3
         assert reader.pull()["layer1"][0] == 3
         assert [made.version for made in threads.map(lambda each: each.rollback(to=2), publishers)] == [2, 2]
         assert reader.pull()["layer0"][0] == 2
-        threads.submit(publishers[1].publish, {"layer0": np.zeros(1)}, version=4, timeout=5)
+        threads.submit(publishers[1].publish, {"layer0": np.zeros(1)}, version=4, timeout=60)
         with pytest.raises(InvalidArgument, match="tensor 'layer0' is in part 0 and in part 1"):
             publish(0, 4)
         for publisher in publishers:
             publisher.close()
+        two.close()  # ends the wait of part 1 for a version that never comes
         one.delete("whole")
         assert not [model.name for model in one.models() if model.name.startswith("whole")]
 

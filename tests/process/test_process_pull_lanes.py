@@ -18,19 +18,27 @@ from paramserver.wire.lanes import Lane, LaneBroken, Offer
 from paramserver.worker.publish.held import Held
 from paramserver.worker.pull import blocks
 from paramserver.worker.transport.pull_lanes import PullLane
+from tests.process.small import SMALL
 
 ELEMENTS = 5_000_000
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(1, folder=tmp_path_factory.mktemp("pull_lanes")) as running:
+    with Cluster(1, folder=tmp_path_factory.mktemp("pull_lanes"), options=SMALL) as running:
         running.await_leaders(range(2))
         yield running
 
 
-def published(cluster: Cluster, name: str, version: int = 1) -> npt.NDArray[np.float32]:
-    weights = np.random.default_rng(version).standard_normal(ELEMENTS, dtype=np.float32)
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No lane is given up because the server stood still for a second."""
+    monkeypatch.setattr("paramserver.worker.transport.lanes.CONNECT_S", 30.0)
+    monkeypatch.setattr("paramserver.worker.pull.puller.SILENCE_S", 30.0)
+
+
+def published(cluster: Cluster, name: str, version: int = 1, elements: int = ELEMENTS) -> npt.NDArray[np.float32]:
+    weights = np.random.default_rng(version).standard_normal(elements, dtype=np.float32)
     with paramserver.connect(cluster.endpoints) as client, paramserver.Publisher(client, name) as publisher:
         publisher.publish({"w": weights}, version=version)
     return weights
@@ -38,7 +46,7 @@ def published(cluster: Cluster, name: str, version: int = 1) -> npt.NDArray[np.f
 
 def pulled(cluster: Cluster, name: str) -> npt.NDArray[np.float32]:
     with paramserver.connect(cluster.endpoints) as client:
-        found: npt.NDArray[np.float32] = paramserver.Subscriber(client, name).pull()["w"]
+        found: npt.NDArray[np.float32] = paramserver.Subscriber(client, name).pull(timeout=100)["w"]
         return found
 
 
@@ -121,11 +129,11 @@ def test_where_the_way_is_shut_versions_come_over_grpc(cluster: Cluster, monkeyp
 def test_blocks_that_always_arrive_damaged_are_named_at_the_deadline(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    published(cluster, "damaged")
+    published(cluster, "damaged", elements=300_000)  # just enough for a lane: it is pulled again and again
     monkeypatch.setattr(blocks, "crc32c", lambda payload: -1)
     with paramserver.connect(cluster.endpoints) as client:
         with pytest.raises(paramserver.errors.DeadlineExceeded, match=r"group 1: block .* arrived damaged"):
-            paramserver.Subscriber(client, "damaged").pull(timeout=3)
+            paramserver.Subscriber(client, "damaged").pull(timeout=5)
 
 
 def test_a_reader_that_needs_many_versions_time_for_the_whole_reads_it_once(

@@ -7,7 +7,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -20,7 +19,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.worker.errors import DeadlineExceeded
-from tests.process.raw_client import BLOCK_ELEMENTS, Client, block_of, detail, spec
+from tests.process.raw_client import BLOCK_ELEMENTS, LONG_LEASE, TIMEOUT_S, Client, block_of, caught_up, detail, spec
 
 BLOCKS = 3
 NEVER_BACK = ServerOptions(flags=("--segment-bytes", str(1 << 20), "--prefer-after-ms", "0"))
@@ -28,11 +27,21 @@ NEVER_BACK = ServerOptions(flags=("--segment-bytes", str(1 << 20), "--prefer-aft
 HOUR_MS = 3_600_000
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(3, folder=tmp_path, options=NEVER_BACK) as running:
-        running.await_leaders(range(4))
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    options = ServerOptions(flags=(*NEVER_BACK.flags, *LONG_LEASE))
+    with Cluster(3, folder=tmp_path_factory.mktemp("reads"), options=options) as running:
         yield running
+
+
+@pytest.fixture
+def cluster(shared: Cluster) -> Cluster:
+    """Whole again, however the test before has ended."""
+    for node in shared.servers:
+        shared.resume(node)
+    shared.start()
+    caught_up(shared)
+    return shared
 
 
 @pytest.fixture
@@ -45,20 +54,27 @@ def numbers(seed: int) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal(BLOCKS * BLOCK_ELEMENTS, dtype=np.float32)
 
 
-def opened(client: Client) -> pb.ModelDescription:
+def opened(client: Client, name: str = "reads") -> pb.ModelDescription:
     """One rank, a block a group."""
-    model = client.create(spec("reads", blocks=BLOCKS, ranks=1))
+    model = client.create(spec(name, blocks=BLOCKS, ranks=1))
     return client.initialise(model, numbers(0))
 
 
 def step(client: Client, model: pb.ModelDescription, claim: Any, group: int, number: int) -> None:
     """Returns when the step of this group's block is acknowledged."""
     block = next(shard.first_block for shard in model.shards if shard.group == group)
-    stream = client.ranked(model, group, 0, claim)
-    stream.push(block, number, block_of(numbers(number), block))
-    frame = stream.receive()
-    assert (frame.header.status, frame.header.version) == (pb.APPLIED, number + 1)
-    stream.cancel()
+
+    def send(again: bool) -> None:
+        stream = client.ranked(model, group, 0, claim)
+        try:
+            stream.push(block, number, block_of(numbers(number), block))
+            header = stream.receive().header
+        finally:
+            stream.cancel()
+        assert header.status == pb.APPLIED or (again and header.status == pb.DUPLICATE)
+        assert header.version == number + 1
+
+    client.following_leaders(send)
 
 
 class Reader:
@@ -67,7 +83,7 @@ class Reader:
     def __init__(self, cluster: Cluster, client: Client, model: pb.ModelDescription, group: int) -> None:
         self._cluster, self._client, self._model, self._group = cluster, client, model, group
 
-    def pull(self, node: int, *, timeout_s: float = 10.0, **how: Any) -> pb.BlockHeader:
+    def pull(self, node: int, *, timeout_s: float = TIMEOUT_S, **how: Any) -> pb.BlockHeader:
         stub: Any = services.DataStub(self._client.channel(self._cluster.addresses[node]))
         request = pb.PullRequest(
             cluster=self._client.cluster_id,
@@ -102,15 +118,16 @@ class Reader:
 
 
 def test_every_replica_answers_reads_that_must_be_new(cluster: Cluster, anna: Client) -> None:
-    model = opened(anna)
+    model = opened(anna, "new")
     claim = anna.claim_rank(model, 0)
     reader = Reader(cluster, anna, model, 1)
     for number in range(3):
         step(anna, model, claim, 1, number)
         for node in cluster.addresses:
+            asked_s = time.monotonic()
             header = reader.until_linearizable(node)
             assert header.version == number + 1, "acknowledged before the call"
-            assert header.age_ms < 5000
+            assert header.age_ms <= (time.monotonic() - asked_s) * 1000 + 1000
     header = reader.pull(2, bounded_ms=HOUR_MS)
     assert header.version <= 3
     for how, field in (
@@ -122,21 +139,25 @@ def test_every_replica_answers_reads_that_must_be_new(cluster: Cluster, anna: Cl
 
 
 def test_without_a_majority_reads_refuse_or_say_how_old_they_are(cluster: Cluster, anna: Client) -> None:
-    model = opened(anna)
+    model = opened(anna, "reads")
     claim = anna.claim_rank(model, 0)
     group = 1
     step(anna, model, claim, group, 0)
     reader = Reader(cluster, anna, model, group)
+    block = next(shard.first_block for shard in model.shards if shard.group == group)
+    caught_up(cluster)
     leader = cluster.leader_of(group)
     left = next(node for node in cluster.addresses if node != leader)
     with paramserver.connect(cluster.endpoints) as connected:
         seen = connected.model("reads")
         confirmed_s = time.monotonic()
         assert reader.until_linearizable(left).version == 1
-        assert seen.pull(consistency=paramserver.LINEARIZABLE).versions[0] == 1
+        assert seen.pull(consistency=paramserver.LINEARIZABLE).versions[block] == 1
         for node in set(cluster.addresses) - {left}:
             cluster.kill(node)
 
+        # It may have become the leader meanwhile, and takes streams until it steps down.
+        cluster.wait_for(lambda: not status.leader_of(cluster.statuses(timeout_s=TIMEOUT_S), group), "nobody to lead")
         code, _, told = reader.refusal(left, linearizable=True)
         assert (code, told.reason) == (grpc.StatusCode.UNAVAILABLE, "UNCONFIRMED")
         assert "majority" in told.hint
@@ -158,21 +179,20 @@ def test_without_a_majority_reads_refuse_or_say_how_old_they_are(cluster: Cluste
         # Until it notices that its leader is gone, it sends writers there.
         assert "majority" in cluster.wait_for(lambda: refused_with_a_hint() or None, "a refusal with a hint")
         with pytest.raises(DeadlineExceeded, match=f"node {left} can't confirm"):
-            seen.pull(consistency=paramserver.LINEARIZABLE, timeout=1.0)
+            seen.pull(consistency=paramserver.LINEARIZABLE, timeout=4.0)
 
-        for node in set(cluster.addresses) - {left}:
-            cluster.start_server(node)
+        cluster.start()
         assert reader.until_linearizable(left).version == 1
         for other in (2, 3):  # blocks of one model are never more than a step apart
             step(anna, model, claim, other, 0)
         step(anna, model, claim, group, 1)
         assert reader.until_linearizable(left).version == 2
-        assert seen.pull(consistency=paramserver.LINEARIZABLE).versions[0] == 2
+        assert seen.pull(consistency=paramserver.LINEARIZABLE).versions[block] == 2
         assert seen.pull(consistency=paramserver.bounded(HOUR_MS)).age_ms <= HOUR_MS
 
 
 def test_a_leader_that_stood_still_serves_no_read_before_it_is_confirmed_again(cluster: Cluster, anna: Client) -> None:
-    model = opened(anna)
+    model = opened(anna, "stood still")
     claim = anna.claim_rank(model, 0)
     group = 1
     step(anna, model, claim, group, 0)
@@ -208,7 +228,6 @@ def test_a_leader_that_stood_still_serves_no_read_before_it_is_confirmed_again(c
         caller.start()
     cluster.resume(old)
     for caller in callers:
-        caller.join(30)
-        assert not caller.is_alive()
+        caller.join()
     versions.append(reader.until_linearizable(old).version)
     assert set(versions) == {2}, "a read missed what was acknowledged before it began"

@@ -4,9 +4,11 @@ listed-rounds)."""
 from __future__ import annotations
 
 import json
+import re
 import sys
 import tarfile
 import time
+from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, NoReturn
@@ -22,81 +24,105 @@ from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import PushKind
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tensors import Tensors
+from tests.process.raw_client import LONG_LEASE
 from tests.process.small import SMALL
 
 SHAPES = {"w": (300, 100), "b": (7,)}
-ROUNDS = 30
+GRACE_S = 3.0
+"""Where two members have to get onto one roster: either may stand still for a moment."""
 MEMBER = """
-import json, sys, time
+import json, os, sys, time
 import numpy as np
 import paramserver
 
-servers, number, until, shapes = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), json.loads(sys.argv[4])
-with paramserver.connect(servers) as client:
+servers, number, stop, shapes = sys.argv[1], int(sys.argv[2]), sys.argv[3], json.loads(sys.argv[4])
+with paramserver.connect(servers, timeout=120) as client:
     initial = {name: np.zeros(shape, np.float32) for name, shape in shapes.items()}
     mode = paramserver.rounds(grace=0.5)
     optimizer = paramserver.momentum(0.7, 0.9, nesterov=True)
     model = client.model("lm", initial, optimizer=optimizer, mode=mode, initial=initial)
     base = model.join()
-    while model.round < until:
+    while not os.path.exists(stop):
         delta = {name: 0.1 * (base[name] - number) for name in base}
-        base = model.contribute(delta, weight=10 * number, timeout=60).result().weights
-        print(model.round, flush=True)
-        time.sleep(0.02)
-    print(base.digest(), flush=True)
+        done = model.contribute(delta, weight=10 * number).result()
+        base = done.weights
+        print("round", model.round, base.digest(), sorted(dict(done.members).values()), flush=True)
+        time.sleep(0.1)
 """
 
 
-@pytest.mark.timeout(120)
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    options = ServerOptions(flags=(*SMALL.flags, *LONG_LEASE, "--groups=2"))
+    with Cluster(1, folder=tmp_path_factory.mktemp("rounds"), options=options) as running:
+        yield running
+
+
+def seen_by(member: Child) -> dict[int, tuple[str, list[int]]]:
+    """Version -> its digest, and the weights of those who counted. A line that is half written is left out."""
+    lines = re.findall(r"^round (\d+) (\S+) (\[.*\])$", member.output(), re.MULTILINE)
+    return {int(version): (digest, json.loads(weights)) for version, digest, weights in lines}
+
+
+@pytest.mark.timeout(180)
 def test_a_member_and_a_leader_die_and_rounds_go_on(tmp_path: Path) -> None:
+    """Members go on until they are told to stop, so each may take as long to start as it does."""
+    stop = tmp_path / "stop"
     with Cluster(folder=tmp_path, options=SMALL) as cluster:
-        servers = ",".join(cluster.addresses.values())
 
-        def member(number: int) -> list[str]:
-            return [sys.executable, "-c", MEMBER, servers, str(number), str(ROUNDS), json.dumps(SHAPES)]
+        def start(number: int) -> Child:
+            command = [sys.executable, "-c", MEMBER, cluster.endpoints, str(number), str(stop), json.dumps(SHAPES)]
+            return cluster.start_child(f"member {number}", command)
 
-        members = [cluster.start_child(f"member {number}", member(number)) for number in (1, 2, 3)]
+        def await_round_of_all(after: int = 0) -> None:
+            weights = [10 * number for number in members]
 
-        def reached(round_: int) -> bool:
-            lines = members[0].log.read_text().split()
-            return bool(lines) and int(lines[-1]) >= round_
+            def ended() -> bool:
+                assert all(one.running for one in members.values()), [one.last_words() for one in members.values()]
+                each = [{at for at, (_, who) in seen_by(one).items() if who == weights} for one in members.values()]
+                return any(at > after for at in set.intersection(*each))
 
-        cluster.wait_for(lambda: reached(5), "round 5", 60.0)
-        members[2].kill()
-        cluster.wait_for(lambda: reached(8), "rounds without the one that was killed", 30.0)
+            cluster.wait_for(ended, f"a round of members {list(members)}", 60.0, poll_s=0.1)
+
+        members = {number: start(number) for number in (1, 2, 3)}
+        await_round_of_all()
+        members.pop(3).kill()
+        await_round_of_all(after=max(max(seen_by(one)) for one in members.values()) + 2)
         cluster.kill(cluster.leader_of(0))
-        members.append(cluster.start_child("member 4", member(4)))
-        digests = []
-        for one in (members[0], members[1], members[3]):
-            assert one.wait(60.0) == 0, one.last_words()
-            digests.append(one.log.read_text().split()[-1])
-        with paramserver.connect(servers) as client:
+        members[4] = start(4)
+        await_round_of_all()
+        stop.touch()
+        digests: dict[int, str] = {}
+        for member in members.values():
+            assert member.wait(60.0) == 0, member.last_words()
+            for version, (digest, _) in seen_by(member).items():
+                assert digests.setdefault(version, digest) == digest, f"members differ at version {version}"
+        last = max(digests)
+        with paramserver.connect(cluster.endpoints) as client:
             rounds = client.rounds("lm")
-            assert client.model("lm").pull().digest() == digests[0]
-    assert len(set(digests)) == 1
+            assert client.model("lm").pull(consistency=paramserver.LINEARIZABLE).digest() == digests[last]
     assert [one.round for one in rounds] == sorted(one.round for one in rounds)
-    assert {one.round for one in rounds} == set(range(ROUNDS))
+    assert {one.round for one in rounds} == set(range(last))
     weights = [{member.weight for member in one.members} for one in rounds]
     assert {10, 20, 30} in weights, "three members at first"
     assert any(30 not in one and 40 in one for one in weights), "then another one in place of the third"
 
 
 @pytest.mark.timeout(60)
-def test_a_round_waits_for_enough_members_and_says_so(tmp_path: Path) -> None:
-    with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
-        zeros = {"w": np.zeros(9, np.float32)}
-        mode = paramserver.rounds(min_workers=2, grace=0)
-        with paramserver.connect(next(iter(cluster.addresses.values()))) as client:
-            first = client.model("m", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
-            base = first.join()
-            done = first.contribute({"w": base["w"] + 1}, weight=3)
-            cluster.wait_for(lambda: "at least 2" in first.why(), "to be told why", 10.0)
-            assert client.rounds("m") == []
-            with pytest.raises(paramserver.errors.FailedPrecondition, match="still in flight"):
-                first.contribute(base)
-            second = client.model("m")
-            second.contribute({"w": second.join()["w"] - 1}, weight=1).result()
-            result = done.result()
+def test_a_round_waits_for_enough_members_and_says_so(cluster: Cluster) -> None:
+    zeros = {"w": np.zeros(9, np.float32)}
+    mode = paramserver.rounds(min_workers=2, grace=0)
+    with paramserver.connect(next(iter(cluster.addresses.values()))) as client:
+        first = client.model("enough", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
+        base = first.join()
+        done = first.contribute({"w": base["w"] + 1}, weight=3)
+        cluster.wait_for(lambda: "at least 2" in first.why(), "to be told why", 10.0)
+        assert client.rounds("enough") == []
+        with pytest.raises(paramserver.errors.FailedPrecondition, match="still in flight"):
+            first.contribute(base)
+        second = client.model("enough")
+        second.contribute({"w": second.join()["w"] - 1}, weight=1).result()
+        result = done.result()
     assert result.counted
     assert dict(result.members) == {0: 3, 1: 1}
     assert result.round == 1
@@ -104,26 +130,25 @@ def test_a_round_waits_for_enough_members_and_says_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(90)
-def test_a_member_that_reaches_no_leader_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_reaches_no_leader_is_not_waited_for(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Group 0 hears of it, and still what it contributes cannot arrive."""
-    with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
-        address = next(iter(cluster.addresses.values()))
-        zeros = {"w": np.zeros(9, np.float32)}
-        mode = paramserver.rounds(grace=0.5)
-        with paramserver.connect(address) as client, paramserver.connect(address) as other:
-            sound = client.model("m", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
-            cut_off = other.model("m")
-            sound.join()
-            cut_off.join()
+    address = next(iter(cluster.addresses.values()))
+    zeros = {"w": np.zeros(9, np.float32)}
+    mode = paramserver.rounds(grace=0.5)
+    with paramserver.connect(address) as client, paramserver.connect(address) as other:
+        sound = client.model("cut off", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
+        cut_off = other.model("cut off")
+        sound.join()
+        cut_off.join()
 
-            def push(*_: object) -> NoReturn:
-                raise Refusal.from_detail("UNAVAILABLE", "no way", None)
+        def push(*_: object) -> NoReturn:
+            raise Refusal.from_detail("UNAVAILABLE", "no way", None)
 
-            with monkeypatch.context() as patched:
-                patched.setattr(cut_off._engine._network, "push", push)
-                late = cut_off.contribute({"w": zeros["w"] + 5}, timeout=60)
-                counted = sound.contribute({"w": zeros["w"] + 1}, timeout=60).result()
-            missed = late.result()
+        with monkeypatch.context() as patched:
+            patched.setattr(cut_off._engine._network, "push", push)
+            late = cut_off.contribute({"w": zeros["w"] + 5}, timeout=60)
+            counted = sound.contribute({"w": zeros["w"] + 1}, timeout=60).result()
+        missed = late.result()
     assert counted.counted
     assert not missed.counted
     assert dict(missed.members) == {0: 1}
@@ -131,44 +156,44 @@ def test_a_member_that_reaches_no_leader_is_not_waited_for(tmp_path: Path, monke
 
 
 @pytest.mark.timeout(90)
-def test_who_comes_in_the_middle_of_a_round_soon_goes_in_step_with_the_others(tmp_path: Path) -> None:
+def test_who_comes_in_the_middle_of_a_round_soon_goes_in_step_with_the_others(cluster: Cluster) -> None:
     """Local steps may take much longer than the grace: who always begins half a round late never counts."""
     zeros = {"w": np.zeros(9, np.float32)}
-    with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
-        address = next(iter(cluster.addresses.values()))
-        with paramserver.connect(address) as client, paramserver.connect(address) as other:
-            mode = paramserver.rounds(grace=0.1)
-            first = client.model("m", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
-            second = other.model("m")
-            first.join()
-            second.join()
-            assert dict(first.contribute(zeros).result().members) == {0: 1}
-            time.sleep(5.0)  # so long its local steps take
-            assert first.contribute(zeros).result().round == 2
-            time.sleep(0.3)  # longer than the grace
-            late = second.contribute(zeros, timeout=60)
-            cluster.wait_for(lambda: late.done() or "without this member" in second.why(), "it to be late", 10.0)
-            hurried = client.model("m")
-            hurried.join()  # with the weights of now, and it has no time to wait for the others
-            engine: Any = hurried._engine
-            engine.step = 1
-            contribution = engine.contribute(PushKind.GRADIENT, zeros["w"], 1, Tensors(engine.layout), patience_s=0.0)
-            assert hurried._calls.result(hurried._calls.start(contribution, 60.0, "hurried")).step == 2
-            assert not late.done()
-            hurried.leave()
-            ended = first.contribute(zeros, timeout=60).result()
-            assert (late.result().counted, late.result().round) == (False, ended.round)
-            both = [one.contribute(zeros, timeout=60) for one in (first, second)]
-            assert [future.result().counted for future in both] == [True, True]
+    address = next(iter(cluster.addresses.values()))
+    with paramserver.connect(address) as client, paramserver.connect(address) as other:
+        mode = paramserver.rounds(grace=GRACE_S)
+        first = client.model("middle", zeros, optimizer=paramserver.sgd(1.0), mode=mode, initial=zeros)
+        second = other.model("middle")
+        first.join()
+        second.join()
+        assert dict(first.contribute(zeros).result().members) == {0: 1}
+        # So long its local steps take. The late one is held back no longer, so all up to `ended` has to fit in.
+        time.sleep(GRACE_S + 7.0)
+        assert first.contribute(zeros).result().round == 2
+        time.sleep(GRACE_S + 0.2)
+        late = second.contribute(zeros, timeout=60)
+        cluster.wait_for(lambda: late.done() or "without this member" in second.why(), "it to be late", 10.0)
+        hurried = client.model("middle")
+        hurried.join()  # with the weights of now, and it has no time to wait for the others
+        engine: Any = hurried._engine
+        engine.step = 1
+        contribution = engine.contribute(PushKind.GRADIENT, zeros["w"], 1, Tensors(engine.layout), patience_s=0.0)
+        assert hurried._calls.result(hurried._calls.start(contribution, 60.0, "hurried")).step == 2
+        assert not late.done()
+        hurried.leave()
+        ended = first.contribute(zeros, timeout=60).result()
+        assert (late.result().counted, late.result().round) == (False, ended.round)
+        both = [one.contribute(zeros, timeout=60) for one in (second, first)]
+        assert [future.result().counted for future in both] == [True, True]
 
 
 @pytest.mark.timeout(90)
 def test_the_list_gives_the_bits_of_a_round_that_lost_a_member_half_way(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some blocks had that round with the member, the others without (E7 listed-rounds)."""
     zeros = {"w": np.zeros(4000, np.float32)}
-    optimizer, mode = paramserver.momentum(0.7, 0.9, nesterov=True), paramserver.rounds(grace=0.5)
+    optimizer, mode = paramserver.momentum(0.7, 0.9, nesterov=True), paramserver.rounds(grace=GRACE_S)
     spec = paramserver.Spec(zeros, optimizer, mode=mode, block_bytes=4096)
 
     def delta(base: paramserver.Tensors, member: int) -> dict[str, np.ndarray]:
@@ -179,26 +204,25 @@ def test_the_list_gives_the_bits_of_a_round_that_lost_a_member_half_way(
         futures = [one.contribute(delta(one.pull(), one.rank or 0), weight=3 + (one.rank or 0)) for one in members]
         return [future.result(timeout=60) for future in futures]
 
-    with Cluster(1, folder=tmp_path, options=ServerOptions(flags=(*SMALL.flags, "--groups=2"))) as cluster:
-        address = next(iter(cluster.addresses.values()))
-        with paramserver.connect(address) as client, paramserver.connect(address) as other:
-            sound, cut_off = client.model("m", spec, initial=zeros), other.model("m")
-            sound.join()
-            cut_off.join()
-            contributions(sound, cut_off)
-            stream, unreachable = GroupPusher._stream, cut_off.groups[-1]
+    address = next(iter(cluster.addresses.values()))
+    with paramserver.connect(address) as client, paramserver.connect(address) as other:
+        sound, cut_off = client.model("half way", spec, initial=zeros), other.model("half way")
+        sound.join()
+        cut_off.join()
+        contributions(sound, cut_off)
+        stream, unreachable = GroupPusher._stream, cut_off.groups[-1]
 
-            async def broken(self: GroupPusher, *way: Any) -> None:
-                if self._owner is cut_off._engine and self.group == unreachable:
-                    raise Refusal.from_detail("UNAVAILABLE", "no way", None)
-                await stream(self, *way)
+        async def broken(self: GroupPusher, *way: Any) -> None:
+            if self._owner is cut_off._engine and self.group == unreachable:
+                raise Refusal.from_detail("UNAVAILABLE", "no way", None)
+            await stream(self, *way)
 
-            with monkeypatch.context() as patched:
-                patched.setattr(GroupPusher, "_stream", broken)
-                patched.setattr("paramserver.worker.push.rounds.CUT_OFF_S", 0.5)
-                contributions(sound, cut_off)
+        with monkeypatch.context() as patched:
+            patched.setattr(GroupPusher, "_stream", broken)
+            patched.setattr("paramserver.worker.push.rounds.CUT_OFF_S", 0.5)
             contributions(sound, cut_off)
-            rounds, digest = client.rounds("m"), sound.pull().digest()
+        contributions(sound, cut_off)
+        rounds, digest = client.rounds("half way"), sound.pull().digest()
     with_both, alone = (one for one in rounds if one.round == 1)
     assert [len(one.members) for one in (with_both, alone)] == [2, 1]
     assert (with_both.blocks, alone.blocks) == (((0, 2),), ((2, 2),))

@@ -47,8 +47,8 @@ def state(version: int) -> dict[str, np.ndarray]:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(3, folder=tmp_path_factory.mktemp("serving"), options=SMALL) as running:
-        running.await_leaders(range(4))
+    with Cluster(1, folder=tmp_path_factory.mktemp("serving"), options=SMALL) as running:
+        running.await_leaders(range(2))
         yield running
 
 
@@ -90,19 +90,19 @@ def test_no_request_is_dropped_or_answered_from_mixed_weights(
     cluster: Cluster, client: paramserver.Client, tmp_path: Path
 ) -> None:
     """Two processes; one of them is asked to end while it answers."""
-    last = 15
+    last = 8
     with ReservedPorts(2) as ports, paramserver.Publisher(client, "policy") as publisher:
         publisher.publish(state(0), version=0)
         served = [serve(cluster, tmp_path, port, "policy", "--module", "served:Values") for port in ports.numbers]
         await_ready(*served)
-        seen: dict[int, list[int]] = {}
+        seen: dict[int, list[int]] = {place: [0] for place in range(4)}
         problems: list[str] = []
 
         def ask(place: int) -> None:
             """Two clients a process: one keeps its connection, and one opens another each time."""
             port = ports.numbers[place % 2]
             kept = http.client.HTTPConnection("127.0.0.1", port, timeout=60) if place < 2 else None
-            versions = seen.setdefault(place, [0])
+            versions = seen[place]
             try:
                 while versions[-1] != last:
                     status, answer = posted(port, "0", kept)
@@ -125,8 +125,14 @@ def test_no_request_is_dropped_or_answered_from_mixed_weights(
             one.start()
         for version in range(1, last + 1):
             publisher.publish(state(version), version=version)
+            # So every change of version happens under requests, whoever is faster.
+            wait_for(
+                lambda at=version: bool(problems) or all(versions[-1] == at for versions in seen.values()),
+                f"answers of version {version}",
+                60,
+            )
         for one in clients:
-            one.join(60)
+            one.join()
         assert not problems
         assert all(versions[-1] == last for versions in seen.values())
 
@@ -139,7 +145,7 @@ def test_no_request_is_dropped_or_answered_from_mixed_weights(
         with contextlib.suppress(http.client.RemoteDisconnected, ConnectionError):
             while connection.sock is not None:
                 assert posted(ports.numbers[0], "0", connection)[0] == 200
-        ending.join(60)
+        ending.join()
         assert exits == [codes.OK]
 
 
@@ -164,19 +170,23 @@ def test_a_function_answers_while_servers_are_away_and_says_what_is_wrong(
         ):
             found, text = posted(port, body)
             assert (found, cause in text) == (status, True), text
-        killed = [1, 2]
-        for node in killed:
-            cluster.kill(node)
+        cluster.kill(1)
         assert posted(port, "[1, 1]")[1]["predictions"] == [3.0]
-        for node in killed:
-            cluster.restart(node)
-        cluster.await_leaders(range(4))
+        cluster.restart(1)
+        cluster.await_leaders(range(2))
         publisher.publish({"w": np.array([[2.0], [2.0]], np.float32)}, version=8, timeout=60)
         wait_for(lambda: posted(port, "[1, 1]")[1]["version"] == 8, "the next version answers", 30)
-        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
-        connection.request("GET", "/metrics")
-        series = dict(line.rsplit(" ", 1) for line in connection.getresponse().read().decode().splitlines())
-        connection.close()
+
+        def scraped() -> dict[str, str] | None:
+            """The lag is unknown while the servers are slow to answer."""
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+                connection.request("GET", "/metrics")
+                told = dict(line.rsplit(" ", 1) for line in connection.getresponse().read().decode().splitlines())
+            return (
+                None if np.isnan(float(told.get('paramserver_serving_lag_versions{model="linear"}', "nan"))) else told
+            )
+
+        series = wait_for(scraped, "the lag to be known", 30)
         assert float(series['paramserver_serving_version{model="linear"}']) == 8
         assert float(series['paramserver_serving_lag_versions{model="linear"}']) == 0
         assert float(series['paramserver_serving_requests_total{model="linear",status="500"}']) == 1

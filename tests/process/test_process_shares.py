@@ -55,7 +55,9 @@ def test_one_identity_takes_its_share_and_another_trains_on(tmp_path: Path, monk
             return services.WatchStub(channel).Announcements(pb.AnnouncementsRequest())
 
         calls = [begin() for _ in range(SHARE + MORE)]
-        cluster.wait_for(lambda: counted(cluster, "refused_busy_identity") == MORE, "those beyond the share to end", 60)
+        cluster.wait_for(
+            lambda: counted(cluster, "refused_busy_identity") == MORE, "those beyond the share to end", 60, poll_s=0.2
+        )
         cluster.wait_for(lambda: sum(call.is_active() for call in calls) == SHARE, "their client to hear of it")
         refusals = [refusal_of(call) for call in calls if not call.is_active()]
         token = greedy.access_token.split("_")[1]
@@ -73,7 +75,10 @@ def test_one_identity_takes_its_share_and_another_trains_on(tmp_path: Path, monk
                 del calls[0]
                 model.push_pull(ONES).result()
             cluster.wait_for(
-                lambda: counted(cluster, "refused_idle_connection") >= IDLE - SHARE, "idle connections to be closed", 60
+                lambda: counted(cluster, "refused_idle_connection") >= IDLE - SHARE,
+                "idle connections to be closed",
+                60,
+                poll_s=0.2,
             )
             assert model.push_pull(ONES).result()["w"][0] == -(STEPS + 1)
         assert counted(cluster, "refused_busy") == 0, "the node always had room"

@@ -9,7 +9,7 @@ import grpc.aio
 import numpy as np
 
 import paramserver
-from paramserver.admin.status import Unreachable
+from paramserver.admin.status import Unreachable, leaders
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
@@ -60,18 +60,19 @@ def test_servers_far_from_each_other_elect_at_once(tmp_path: Path) -> None:
         cluster.links.start()
         cluster.links.all().delay(200)
         cluster.start()
-        leader = cluster.await_leaders(range(4))[1]
-        before = _term(cluster, leader)
+        cluster.wait_for(lambda: len(leaders(cluster.statuses())) == 4, "leaders", 60, poll_s=0.25)
         with paramserver.connect(cluster.endpoints, timeout=60) as client:
             model = client.model("wide", ZEROS, optimizer=paramserver.sgd(0.1), rank=0, initial=ZEROS)
             model.push_pull(ZEROS).result()
+            leader = cluster.leader_of(1)  # only now: elections before the kill do not count
+            before = _term(cluster, leader)
             cluster.kill(leader)
             model.push_pull(ZEROS).result()
         assert _term(cluster, cluster.leader_of(1)) <= before + 2
 
 
 def _term(cluster: Cluster, node: int) -> int:
-    answer = cluster.status(node)
+    answer = cluster.status(node, timeout_s=60)
     assert not isinstance(answer, Unreachable)
     group = answer.group(1)
     assert group is not None

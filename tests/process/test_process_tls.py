@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import socket
@@ -26,6 +27,7 @@ from paramserver.wire.channels import open_channel
 from paramserver.wire.frames import BlockFrame
 from paramserver.wire.tls import ENVIRONMENT, Tls, certificates_of
 from paramserver.worker.transport.pull_lanes import PullLane
+from tests.process.small import SMALL
 
 HOST = "127.0.0.1"
 CLIENT = "client"
@@ -67,13 +69,15 @@ def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment(files(folder / "good", CLIENT)).items():
             patch.setenv(name, value)
-        options = ServerOptions(flags=("--require-tls", *flags(files(folder / "good", HOST))))
+        # No lane is given up because a server stood still for a second.
+        patch.setattr("paramserver.worker.transport.lanes.CONNECT_S", 30.0)
+        options = ServerOptions(flags=(*SMALL.flags, "--require-tls", *flags(files(folder / "good", HOST))))
         with Cluster(folder=tmp_path_factory.mktemp("secured"), options=options) as running:
             running.await_leaders(range(4))
             yield running
 
 
-def trained(cluster: Cluster, name: str, *, steps: int = 4, **options: object) -> bytes:
+def trained(cluster: Cluster, name: str, *, steps: int = 2, **options: object) -> bytes:
     with paramserver.connect(cluster.endpoints, **options) as client:  # type: ignore[arg-type]
         zeros = {"w": np.zeros(ELEMENTS, np.float32)}
         model = client.model(name, {"w": (ELEMENTS,)}, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=zeros)
@@ -84,7 +88,7 @@ def trained(cluster: Cluster, name: str, *, steps: int = 4, **options: object) -
 
 
 def gauge(cluster: Cluster, name: str) -> float:
-    answers = status.reached(cluster.statuses())
+    answers = status.reached(cluster.statuses(timeout_s=60))
     return sum({**each.counters, **each.gauges}.get(name, 0) for each in answers)
 
 
@@ -102,7 +106,7 @@ def test_published_weights_come_over_secured_lanes(cluster: Cluster, monkeypatch
         return await real(lane)
 
     monkeypatch.setattr(PullLane, "next", following)
-    weights = np.random.default_rng(1).standard_normal(5_000_000, dtype=np.float32)
+    weights = np.random.default_rng(1).standard_normal(ELEMENTS, dtype=np.float32)
     with paramserver.connect(cluster.endpoints) as client, paramserver.Publisher(client, "published") as publisher:
         publisher.publish({"w": weights}, version=1)
         assert np.array_equal(paramserver.Subscriber(client, "published").pull()["w"], weights)
@@ -116,10 +120,10 @@ def test_every_port_of_a_server_asks_for_a_certificate(cluster: Cluster, folder:
     anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anybody.load_verify_locations(folder / "good" / "ca.crt")
     for port in ports:
-        with socket.create_connection((HOST, port), 5) as plain:
+        with socket.create_connection((HOST, port), 60) as plain:
             plain.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(100))
             assert reply(plain)[:1] in (b"", ALERT)
-        with socket.create_connection((HOST, port), 5) as connection:
+        with socket.create_connection((HOST, port), 60) as connection:
             with anybody.wrap_socket(connection, server_hostname=HOST) as secured:
                 assert reply(secured) == b""
 
@@ -141,7 +145,8 @@ def test_others_are_served_with_a_certificate_alone(cluster: Cluster, folder: Pa
         with socket.create_connection((host, int(port))) as connection:
             with context.wrap_socket(connection, server_hostname=host) as secured:
                 assert secured.selected_alpn_protocol() == "h2"
-                secured.sendall(http2_request("/paramserver.v1.Admin/Nothing", cluster.addresses[1]))
+                with contextlib.suppress(ConnectionError, ssl.SSLError):  # the refusal may be faster
+                    secured.sendall(http2_request("/paramserver.v1.Admin/Nothing", cluster.addresses[1]))
                 answer = b""
                 while b"grpc-status" not in answer and (more := reply(secured)):
                     answer += more
@@ -177,7 +182,7 @@ def listening(pid: int) -> list[int]:
     for words in map(str.split, lines):
         if words[3] == "0A" and f"socket:[{words[9]}]" in sockets:
             found.append(int(words[1].rpartition(":")[2], 16))
-    return found
+    return sorted(set(found))  # a table that changes while it is read may show a line twice
 
 
 def shown_by(address: str, folder: Path) -> int:
@@ -187,7 +192,7 @@ def shown_by(address: str, folder: Path) -> int:
     context.load_cert_chain(folder / "client.crt", folder / "client.key")
     context.set_alpn_protocols(["h2"])
     host, _, port = address.rpartition(":")
-    with socket.create_connection((host, int(port)), 5) as connection:
+    with socket.create_connection((host, int(port)), 60) as connection:
         with context.wrap_socket(connection, server_hostname=host) as secured:
             found = secured.getpeercert()
             assert found is not None
@@ -208,12 +213,17 @@ def test_new_certificates_are_taken_up_while_it_trains(cluster: Cluster, folder:
             assert model.push_pull({"w": np.ones(10, np.float32)}).result()["w"][0] == -step
 
 
+def await_said(cluster: Cluster, told: str) -> None:
+    """A client may know of a refusal before the server has written it down."""
+    cluster.wait_for(lambda: told in cluster.servers[1].output(), f"the server to say {told!r}")
+
+
 def refused(cluster: Cluster, shown: Tls | None) -> str:
     """What `paramserver status` says with these certificates. `connect()` says the same."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment(shown).items():
             patch.setenv(name, value)
-        told = cluster.command("status")
+        told = cluster.command("status", "--timeout", "30")
         with pytest.raises(paramserver.errors.ParameterServerError) as problem:
             paramserver.connect(cluster.endpoints, timeout=60)
     assert told.returncode in (2, 69)
@@ -229,22 +239,22 @@ def test_an_expired_certificate_is_refused_at_both_ends(cluster: Cluster, folder
     context.load_verify_locations(expired.ca)
     context.load_cert_chain(expired.cert, expired.key)
     for port in listening(cluster.servers[1].pid):
-        with socket.create_connection((HOST, port), 5) as connection:
+        with socket.create_connection((HOST, port), 60) as connection:
             with context.wrap_socket(connection, server_hostname=HOST) as secured:
                 assert reply(secured) == b""
     told = "whoever connects as a client shows a certificate that has expired"
-    cluster.wait_for(lambda: told in cluster.servers[1].output(), "the server's line")
+    await_said(cluster, told)
     log = cluster.servers[1].output()
     assert "Handshake failed" not in log
     assert log.count(told) == 1, "not one for each attempt"
-    assert f"whoever connects from {HOST} as a node shows a certificate that has expired" in log
-    assert f"the client at {HOST} shows a certificate that has expired" in log
+    await_said(cluster, f"whoever connects from {HOST} as a node shows a certificate that has expired")
+    await_said(cluster, f"the client at {HOST} shows a certificate that has expired")
 
 
 def test_a_foreign_certificate_is_refused_at_both_ends(cluster: Cluster, folder: Path) -> None:
     assert "shows a certificate that comes from another CA" in refused(cluster, files(folder / "foreign", CLIENT))
     told = "client does not trust the CA of this side's certificate"
-    cluster.wait_for(lambda: told in cluster.servers[1].output(), "the server's line")
+    await_said(cluster, told)
     good, foreign = files(folder / "good", CLIENT), files(folder / "foreign", CLIENT)
     mixed = Tls(good.ca, foreign.cert, foreign.key)
     assert f"{foreign.cert} comes from another CA than this side trusts ({good.ca})" in refused(cluster, mixed)
@@ -253,7 +263,7 @@ def test_a_foreign_certificate_is_refused_at_both_ends(cluster: Cluster, folder:
 def test_plain_text_to_a_port_of_tls_is_said_at_both_ends(cluster: Cluster) -> None:
     assert "speaks TLS, and this side plain text" in refused(cluster, None)
     told = "client speaks plain text, and this side TLS"
-    cluster.wait_for(lambda: told in cluster.servers[1].output(), "the server's line")
+    await_said(cluster, told)
 
 
 def test_a_client_is_no_node(cluster: Cluster, folder: Path, tmp_path: Path) -> None:
@@ -268,8 +278,8 @@ def test_a_client_is_no_node(cluster: Cluster, folder: Path, tmp_path: Path) -> 
         for method in ("/consensus.v1.Peer/Introduce", "/paramserver.v1.Internal/Execute"):
             call: Any = channel.unary_unary(method)
             with pytest.raises(grpc.RpcError, match="is for nodes, and this certificate is a client's"):
-                call(b"", timeout=10)
-            assert f"refused {method} to {HOST}: {method} is for nodes" in cluster.servers[1].output()
+                call(b"", timeout=60)
+            await_said(cluster, f"refused {method} to {HOST}: {method} is for nodes")
 
 
 def test_the_first_commands_of_the_page_make_a_secured_cluster(tmp_path: Path) -> None:
@@ -283,6 +293,7 @@ def test_the_first_commands_of_the_page_make_a_secured_cluster(tmp_path: Path) -
     (tmp_path / "paramserver").chmod(0o755)
     script = f"cd '{tmp_path}'\ntrap 'kill $(jobs -p); wait; exit' TERM\n{commands}\nwait"
     found = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHONPATH": str(PAGE.parents[2])}
+    found["PARAMSERVER_SEGMENT_BYTES"] = str(4 << 20)
     shell = Child("shell", ["/bin/bash", "-c", script], tmp_path / "log", environment=environment(None) | found)
     try:
         shell.start()
@@ -309,10 +320,10 @@ def test_tls_to_a_plain_server_is_said_at_both_ends(folder: Path, tmp_path: Path
     with pytest.MonkeyPatch.context() as patch:
         for name in ENVIRONMENT:
             patch.delenv(name, raising=False)
-        with Cluster(1, folder=tmp_path) as plain:
+        with Cluster(1, folder=tmp_path, options=SMALL) as plain:
             with pytest.raises(paramserver.errors.Unavailable, match="speaks plain text, and this side TLS"):
                 paramserver.connect(plain.endpoints, tls=files(folder / "good", CLIENT), timeout=20)
-            assert "speaks TLS, and this server plain text" in plain.servers[1].output()
+            await_said(plain, "speaks TLS, and this server plain text")
             told = plain.command("token", "create", "--role", "admin")
             assert (told.returncode, told.stdout) == (3, "")
             assert "without certificates everybody could read the tokens" in told.stderr

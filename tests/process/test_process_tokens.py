@@ -27,8 +27,9 @@ from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.channels import open_channel
 from paramserver.wire.tls import ACCESS_TOKEN, Tls, certificates_of
+from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
-from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
+from tests.process.test_process_tls import CLIENT, HOST, await_said, environment, files, flags
 
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
 COLUMNS = ("reader", "worker", "admin", "node")
@@ -56,13 +57,15 @@ def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment(files(folder, CLIENT)).items():
             patch.setenv(name, value)
-        options = ServerOptions(flags=flags(files(folder, HOST)), environment={ACCESS_TOKEN: ""})
+        options = ServerOptions(
+            flags=(*SMALL.flags, *STEADY, *flags(files(folder, HOST))), environment={ACCESS_TOKEN: ""}
+        )
         with Cluster(folder=tmp_path_factory.mktemp("guarded"), options=options) as running:
-            running.await_leaders(range(4))
+            caught_up(running)
             admin = Admin(list(running.addresses.values()))
             with pytest.raises(Refused, match="the first token has to be an admin's"):
                 admin.create_token("worker")
-            patch.setenv(ACCESS_TOKEN, admin.create_token("admin")[0])
+            patch.setenv(ACCESS_TOKEN, made(running, folder, "admin").access_token)
             yield running
 
 
@@ -72,8 +75,20 @@ def admin(cluster: Cluster) -> Admin:
 
 def made(cluster: Cluster, folder: Path, role: str, **options: Any) -> Tls:
     token, known = admin(cluster).create_token(role, **options)
-    assert known.behind == ()
-    return replace(files(folder, CLIENT), access_token=token)
+    shown = replace(files(folder, CLIENT), access_token=token)
+    await_known(cluster, shown, known.behind, holds=True)
+    return shown
+
+
+def await_known(cluster: Cluster, shown: Tls, behind: tuple[int, ...], *, holds: bool) -> None:
+    """The leader waits a second for the others, and names those that took longer. All others know at once."""
+
+    def knows(node: int) -> bool:
+        with open_channel(cluster.addresses[node], (), certificates_of(shown)) as channel:
+            return refused(channel, "/paramserver.v1.Admin/Status", False, False) is not holds
+
+    assert all(knows(node) for node in cluster.addresses if node not in behind)
+    cluster.wait_for(lambda: all(map(knows, behind)), f"nodes {behind} to hear of the token", poll_s=1.0)
 
 
 def secret_of(shown: Tls) -> str:
@@ -106,13 +121,13 @@ def refused(channel: grpc.Channel, path: str, *streams: bool) -> bool:
     call: Any
     try:
         if streams == (False, False):
-            channel.unary_unary(path)(b"", timeout=10)  # type: ignore[arg-type]
+            channel.unary_unary(path)(b"", timeout=60)  # type: ignore[arg-type]
         elif streams == (False, True):
             call = channel.unary_stream(path)
-            next(call(b"", timeout=10))
+            next(call(b"", timeout=60))
         else:
             call = channel.stream_stream(path)
-            next(call(iter([b""]), timeout=10))
+            next(call(iter([b""]), timeout=60))
     except grpc.RpcError as error:
         return error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)  # type: ignore[attr-defined]
     except StopIteration:
@@ -135,9 +150,9 @@ def test_every_method_is_open_to_the_roles_that_the_docs_say(cluster: Cluster, f
                 if not refused(channel, *method):
                     found[name].add(who)
     assert found == documented()
+    await_said(cluster, "WARNING paramserver.audit: refused /paramserver.v1.Catalogue/CreateModel")
+    await_said(cluster, f"(admin) from {HOST} calls /paramserver.v1.Admin/Reshape")
     log = cluster.servers[1].output()
-    assert "WARNING paramserver.audit: refused /paramserver.v1.Catalogue/CreateModel" in log
-    assert f"(admin) from {HOST} calls /paramserver.v1.Admin/Reshape" in log
     for shown in callers.values():
         assert not shown.access_token or secret_of(shown) not in log
 
@@ -152,7 +167,7 @@ def test_a_reader_pulls_and_a_worker_trains_the_models_it_names(cluster: Cluster
         with paramserver.Publisher(client, "run1_published") as publisher:
             publisher.publish(ONES, version=1)
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "reader")) as client:
-        assert client.model("run1_a").pull()["w"][0] == -1
+        assert client.model("run1_a").pull(version=1)["w"][0] == -1
         follower = paramserver.Subscriber(client, "run1_published")
         assert follower.pull()["w"][0] == 1
         assert follower.lag == 0
@@ -170,6 +185,7 @@ def test_the_path_of_gradients_and_weights_asks_for_the_model_too(cluster: Clust
         number = next(one.model for one in client.models() if one.name == "mine")
         cluster_id = bytes.fromhex(client.cluster)
     shown = certificates_of(made(cluster, folder, "worker", models="theirs*"))
+    caught_up(cluster)  # a replica that is behind would not know the model
     said = set()
     for address in cluster.addresses.values():
         with open_channel(address, (), shown) as channel:
@@ -179,7 +195,7 @@ def test_the_path_of_gradients_and_weights_asks_for_the_model_too(cluster: Clust
                 pull = pb.PullRequest(cluster=cluster_id, group=group, model=number, min_version=0).SerializeToString()
                 push: Any = channel.stream_stream("/paramserver.v1.Data/PushPull")
                 read: Any = channel.unary_stream("/paramserver.v1.Data/Pull")
-                for call in (push(iter([frame]), timeout=10), read(pull, timeout=10)):
+                for call in (push(iter([frame]), timeout=60), read(pull, timeout=60)):
                     with pytest.raises(grpc.RpcError) as error:
                         next(call)
                     said.add(error.value.code())
@@ -188,12 +204,13 @@ def test_the_path_of_gradients_and_weights_asks_for_the_model_too(cluster: Clust
 
 
 def test_a_revoked_token_ends_the_training_under_it(cluster: Cluster, folder: Path) -> None:
+    cluster.wait_for(lambda: admin(cluster).create_token("reader")[1].behind == (), "nobody to be behind", poll_s=1.0)
     shown = made(cluster, folder, "worker")
     with paramserver.connect(cluster.endpoints, tls=shown) as client:
         model = client.model("ended", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
         assert model.push_pull(ONES).result()["w"][0] == -1
         known = admin(cluster).revoke_token(shown.access_token.split("_")[1])
-        assert known.behind == ()
+        await_known(cluster, shown, known.behind, holds=False)
         with pytest.raises(paramserver.errors.ParameterServerError, match="revoked"):
             model.push_pull(ONES).result(timeout=20)
     with pytest.raises(paramserver.errors.Unavailable, match="not known here, or was revoked"):
@@ -201,11 +218,11 @@ def test_a_revoked_token_ends_the_training_under_it(cluster: Cluster, folder: Pa
 
 
 def test_a_token_ends_at_its_time(cluster: Cluster, folder: Path) -> None:
-    shown = made(cluster, folder, "reader", life_s=2)
+    shown = made(cluster, folder, "reader", life_s=8)  # it has to be made and used in that time
     with paramserver.connect(cluster.endpoints, tls=shown) as client:
         assert client.cluster
     with open_channel(cluster.addresses[1], (), certificates_of(shown)) as channel:
-        cluster.wait_for(lambda: refused(channel, "/paramserver.v1.Admin/Status", False, False), "its end", poll_s=0.1)
+        cluster.wait_for(lambda: refused(channel, "/paramserver.v1.Admin/Status", False, False), "its end", poll_s=0.5)
 
 
 def test_tokens_are_known_after_a_restart_and_bar_plain_servers(cluster: Cluster, folder: Path) -> None:
@@ -252,19 +269,18 @@ def test_a_server_that_is_cut_off_honours_tokens_for_a_while_only(folder: Path, 
     with pytest.MonkeyPatch.context() as patch:
         for name, value in (environment(shown) | {ACCESS_TOKEN: ""}).items():
             patch.setenv(name, value)
-        with Cluster(folder=tmp_path / "cluster", options=options) as cut:
-            cut.await_leaders(range(4))
-            shown = replace(shown, access_token=admin(cut).create_token("admin")[0])
+        with Cluster(2, folder=tmp_path / "cluster", options=options) as cut:
+            caught_up(cut)
+            shown = made(cut, folder, "admin")
             patch.setenv(ACCESS_TOKEN, shown.access_token)
             with open_channel(cut.addresses[1], (), certificates_of(shown)) as channel:
                 call: Any = channel.unary_unary(path)
                 cut.kill(2)
-                cut.kill(3)
-                call(b"", timeout=10)
+                call(b"", timeout=60)
 
                 def cause() -> str | None:
                     try:
-                        call(b"", timeout=10)
+                        call(b"", timeout=60)
                     except grpc.RpcError as error:
                         return str(error.details())  # type: ignore[attr-defined]
                     return None

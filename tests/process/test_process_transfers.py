@@ -1,41 +1,87 @@
 """Servers are restarted one after the other, and leadership goes back to each by a planned transfer, while workers
 train: they end with the bits of the faultless run (C6 planned-transfer)."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+import paramserver
+from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.final import find_model
+from tests.process.raw_client import preferred_leaders
 from tests.process.small import SMALL
-from tests.process.training import MODEL, Training
 
-STEPS = 250
+ZEROS = {"w": np.zeros(6 * 1024, np.float32)}
+RATE, MOMENTUM = 0.25, 0.5
+
+
+class Ranks:
+    """Two that train until they are told to stop: no number of steps is sure to outlast a transfer."""
+
+    def __init__(self, *clients: paramserver.Client) -> None:
+        optimizer = paramserver.momentum(RATE, MOMENTUM)
+        self.models = [
+            client.model("m", ZEROS, optimizer=optimizer, ranks=2, rank=rank, initial=ZEROS, block_bytes=4096)
+            for rank, client in enumerate(clients)
+        ]
+        self.steps = 0
+        self.stop = threading.Event()
+        self.turn = threading.Event()
+        """Cleared while a server starts: steps then would only take the cores from it."""
+        self.turn.set()
+
+    def train(self) -> None:
+        """Each step gives both the bits of the same step in plain NumPy."""
+        draw, weights, velocity = np.random.default_rng(3), ZEROS["w"], ZEROS["w"]
+        while self.turn.wait() and not self.stop.is_set():
+            gradients = draw.standard_normal((2, weights.size), dtype=np.float32)
+            pushed = [model.push_pull({"w": one}) for model, one in zip(self.models, gradients, strict=True)]
+            velocity = velocity * np.float32(MOMENTUM) + (gradients[0] + gradients[1]) / np.float32(2)
+            weights = weights - velocity * np.float32(RATE)
+            for one in pushed:
+                np.testing.assert_array_equal(one.result()["w"], weights)
+            self.steps += 1
 
 
 @pytest.mark.timeout(240)
 def test_leadership_returns_to_restarted_servers_during_training(tmp_path: Path) -> None:
     options = ServerOptions(flags=(*SMALL.flags, "--prefer-after-ms", "300"))
-    with Cluster(folder=tmp_path, options=options) as cluster:
-        training = Training(cluster, STEPS)
-        training.until(3)
-        groups = {shard.group for shard in find_model(cluster.statuses(), MODEL).shards if shard.blocks}
-        preferred = cluster.await_leaders(groups)
-        transfers = 0
-        for node in sorted(set(preferred.values())):
-            mine = {group for group, leader in preferred.items() if leader == node}
-            cluster.terminate(node)
-            # Others took over before it comes back, so that what follows is a transfer.
+    with (
+        Cluster(folder=tmp_path, options=options) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=100) as one,
+        paramserver.connect(cluster.endpoints, timeout=100) as two,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        preferred = preferred_leaders(cluster)
+        ranks = Ranks(one, two)
+        assert {preferred[group] for group in ranks.models[0].groups} == set(cluster.servers)
+        training = thread.submit(ranks.train)
+
+        def await_steps() -> None:
+            enough = ranks.steps + 2  # one may have been under way
+            cluster.wait_for(lambda: training.done() or ranks.steps >= enough, f"step {enough}", 100)
+            assert not training.done(), training.result()
+
+        def await_return(node: int) -> None:
+            mine = {(group, node) for group, first in preferred.items() if first == node}
             cluster.wait_for(
-                lambda mine=mine, node=node: all(cluster.leader_of(group) != node for group in mine),
-                f"other leaders of {mine}",
+                lambda: mine <= status.leaders(cluster.statuses()).items(), f"node {node} to lead", 60, poll_s=0.1
             )
-            with training.held():
+
+        try:
+            await_steps()
+            for node in cluster.servers:
+                cluster.terminate(node)
+                await_steps()  # others took over before it comes back, so that what follows is a transfer
+                ranks.turn.clear()
                 cluster.start_server(node)
-            cluster.wait_for(
-                lambda mine=mine, node=node: all(cluster.leader_of(group) == node for group in mine),
-                f"node {node} to lead {mine} again",
-            )
-            transfers += len(mine) * (training.completed() < STEPS)
-        assert transfers >= 2, "it was over before the transfers were"
-        training.finish()
+                ranks.turn.set()
+                await_return(node)
+            await_steps()
+        finally:
+            ranks.stop.set()
+            ranks.turn.set()
+        training.result()

@@ -12,13 +12,14 @@ import pytest
 import paramserver
 from paramserver.admin import status
 from paramserver.lab.cluster import PARAMSERVER, Cluster
+from tests.process.small import SMALL
 
 A, B = "first", "second"
 
 
 @pytest.fixture(scope="module")
 def clusters() -> Iterator[dict[str, Cluster]]:
-    with Cluster(2) as first, Cluster(1) as second:
+    with Cluster(2, options=SMALL) as first, Cluster(1, options=SMALL) as second:
         first.await_leaders(range(3))
         yield {A: first, B: second}
 
@@ -30,11 +31,11 @@ def command(*words: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize("words", ["status", "model delete m", "node remove 1", "group show 1"])
 def test_servers_of_two_clusters_are_refused(clusters: dict[str, Cluster], words: str) -> None:
     first, second = clusters[A].addresses[1], clusters[B].addresses[1]
-    done = command(*words.split(), "--servers", f"{first},{second}")
+    done = command(*words.split(), "--servers", f"{first},{second}", "--timeout", "30")
     assert done.returncode == 2, done.stderr
     assert done.stdout == ""
     said = dict(part.split(" to ") for part in done.stderr.splitlines()[0].partition("clusters: ")[2].split(", "))
-    answers = status.reached(status.ask_all((first, second)))
+    answers = status.reached(status.ask_all((first, second), timeout_s=60))
     assert {node.address: node.cluster[:12] for node in answers} == said
     assert len(set(said.values())) == 2
 
@@ -61,11 +62,11 @@ def test_a_node_whose_address_another_cluster_has_is_missed(clusters: dict[str, 
     first = clusters[A]
     lost = first.addresses[2]
     first.kill(2)
-    members = ["--members", f"1={lost}", "--data-dir", str(first.folder / "other")]
+    members = ["--members", f"1={lost}", "--data-dir", str(first.folder / "other"), *SMALL.flags]
     other = first.start_child("other", [sys.executable, "-m", "paramserver", "server", "--node", "1", *members])
     try:
         other.await_line("ready", 30)
-        done = command("status", "--json", "--servers", first.endpoints)
+        done = command("status", "--json", "--timeout", "10", "--servers", first.endpoints)
         shown = json.loads(done.stdout)
         assert [node["address"] for node in shown["nodes"]] == [first.addresses[1]]
         (missed,) = shown["unreachable"]

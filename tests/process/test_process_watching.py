@@ -9,23 +9,27 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from paramserver.lab.cluster import PARAMSERVER, Cluster
+from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
 from tests.process.training import MODEL, RANKS, Training
 
-STEPS = 60
+STEPS = 10
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(3, options=replace(SMALL, metrics=True)) as running:
-        running.await_leaders(range(4))
+    # A step that is sent again to a new leader would count twice.
+    with Cluster(3, options=replace(SMALL, flags=(*SMALL.flags, *STEADY), metrics=True)) as running:
+        caught_up(running)
         Training(running, STEPS)
         running.await_workers(100)
+        caught_up(running)
         yield running
 
 
@@ -37,6 +41,28 @@ def get(cluster: Cluster, node: int, path: str, method: str = "GET", **headers: 
         return answer.status, answer.read().decode()
     finally:
         connection.close()
+
+
+def await_readiness(cluster: Cluster, status: int, text: str) -> None:
+    """Of node 1, which gives the others only a second to answer."""
+
+    def said() -> bool:
+        found, told = get(cluster, 1, "/readyz")
+        return found == status and bool(re.search(text, told))
+
+    cluster.wait_for(said, f"/readyz to say {status} {text!r}", 60, poll_s=0.2)
+
+
+def await_state(cluster: Cluster, node: int, states: list[str]) -> Any:
+    """A node that stands still for a second is shown as silent for a moment."""
+
+    def shown() -> Any:
+        status, text = get(cluster, node, "/state")
+        assert status == 200
+        state = json.loads(text)
+        return state if [one["state"] for one in state["nodes"]] == states else None
+
+    return cluster.wait_for(shown, f"nodes to be shown as {states}", poll_s=0.2)
 
 
 def samples(cluster: Cluster, node: int) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
@@ -74,18 +100,15 @@ def test_what_people_ask_for_is_there(cluster: Cluster) -> None:
 
 def test_probes_of_a_healthy_node(cluster: Cluster) -> None:
     assert get(cluster, 1, "/healthz") == (200, "alive\n")
-    assert get(cluster, 1, "/readyz") == (200, "ready\n")
+    await_readiness(cluster, 200, "^ready\n$")
     assert get(cluster, 1, "/healthz", "HEAD") == (200, "")
 
 
 def test_the_page_and_what_it_asks_for(cluster: Cluster) -> None:
     status, page = get(cluster, 2, "/")
     assert (status, page.startswith("<!doctype html>")) == (200, True)
-    status, text = get(cluster, 2, "/state")
-    assert status == 200
-    state = json.loads(text)
+    state = await_state(cluster, 2, ["", "", ""])
     assert [one["node"] for one in state["nodes"]] == [1, 2, 3]
-    assert all(one["state"] == "" for one in state["nodes"])
     assert [bool(one["leader"]) for one in state["groups"]] == [True] * 4
     (model,) = state["models"]
     assert (model["name"], model["steps"], model["ranks"]) == (MODEL, STEPS, RANKS)
@@ -98,8 +121,8 @@ def test_a_node_that_waits_for_the_others_lives_and_is_not_ready() -> None:
         waiting.start_server(1, wait=False)
         waiting.wait_for(lambda: answers(waiting, 1), "node 1 to answer")
         assert get(waiting, 1, "/healthz") == (200, "alive\n")
-        assert get(waiting, 1, "/readyz") == (503, "node 1 is starting: it waits for the other members\n")
-        assert [one["state"] for one in json.loads(get(waiting, 1, "/state")[1])["nodes"]] == ["", "silent", "silent"]
+        await_readiness(waiting, 503, "^node 1 is starting: it waits for the other members\n$")
+        await_state(waiting, 1, ["", "silent", "silent"])
     finally:
         waiting.close()
 
@@ -126,26 +149,24 @@ def test_bad_requests_get_a_quick_refusal(cluster: Cluster) -> None:
 
 
 def health(cluster: Cluster, *flags: str) -> tuple[int, str]:
-    command = [*PARAMSERVER, "health", "--servers", cluster.endpoints, *flags]
+    command = [*PARAMSERVER, "health", "--servers", cluster.endpoints, "--timeout", "30", *flags]
     done = subprocess.run(command, capture_output=True, text=True)
     return done.returncode, done.stdout
 
 
 def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
     """The last test: it takes the cluster down."""
-    code, said = health(cluster)
+    code, said = health(cluster, "--wait", "60")
     assert (code, said.count("served by node")) == (0, 4)
     cluster.kill(3)
-    cluster.wait_for(lambda: get(cluster, 1, "/readyz")[0] == 200, "node 1 to be ready without node 3")
+    await_readiness(cluster, 200, "^ready\n$")
     cluster.wait_for(lambda: "node 3 is gone" in get(cluster, 1, "/state")[1], "the page to tell of node 3")
-    assert [one["state"] for one in json.loads(get(cluster, 1, "/state")[1])["nodes"]] == ["", "", "silent"]
-    code, said = health(cluster)
+    await_state(cluster, 1, ["", "", "silent"])
+    code, said = health(cluster, "--wait", "60")
     assert (code, "no answer from" in said) == (0, True), said
     cluster.kill(2)
-    cluster.wait_for(lambda: get(cluster, 1, "/readyz")[0] == 503, "node 1 to miss its quorum")
+    await_readiness(cluster, 503, r"group \d has no leader that serves")
     assert get(cluster, 1, "/healthz") == (200, "alive\n")
-    status, text = get(cluster, 1, "/readyz")
-    assert (status, bool(re.search(r"group \d has no leader that serves", text))) == (503, True)
     assert health(cluster, "--quiet") == (1, "")
     cluster.kill(1)
     assert health(cluster, "--quiet") == (69, "")

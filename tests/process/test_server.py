@@ -14,19 +14,32 @@ from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from tests.process.raw_client import BLOCK_ELEMENTS, Client, block_of, blocks_of, detail, spec
+from tests.process.raw_client import (
+    BLOCK_ELEMENTS,
+    LONG_LEASE,
+    LONG_LEASE_MS,
+    STEADY,
+    TIMEOUT_S,
+    Client,
+    block_of,
+    blocks_of,
+    caught_up,
+    detail,
+    spec,
+)
 
 BLOCKS = 6
-LEASE_MS = 2000
 RATE = np.float32(0.5)
-SMALL = ServerOptions(flags=("--segment-bytes", str(1 << 20), "--lease-ms", str(LEASE_MS)))
+SMALL = ServerOptions(flags=("--segment-bytes", str(1 << 20), *LONG_LEASE))
 """Small segments: nine of 64 MiB would be zeroed at each start."""
+CALM = ServerOptions(flags=(*SMALL.flags, *STEADY))
+"""Where streams are held: a change of leader would end them."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(3, folder=tmp_path_factory.mktemp("cluster"), options=SMALL) as running:
-        running.await_leaders(range(4))
+    with Cluster(3, folder=tmp_path_factory.mktemp("cluster"), options=CALM) as running:
+        caught_up(running)
         yield running
 
 
@@ -97,6 +110,7 @@ def test_a_step_of_two_ranks_from_create_to_pull(cluster: Cluster, anna: Client,
         weights = expected(weights, gradients)
         for seen in ranks.step(step, gradients):
             np.testing.assert_array_equal(seen, weights)
+    caught_up(cluster)
     for node in cluster.addresses:  # any replica serves exactly this version, and a minimum too
         np.testing.assert_array_equal(anna.pull(opened, node=node, version=3), weights)
         np.testing.assert_array_equal(anna.pull(opened, node=node, min_version=1), weights)
@@ -142,20 +156,26 @@ def test_a_rank_held_by_another_names_holder_and_end_of_lease(anna: Client, bert
     told = detail(caught.value)
     assert told.reason == "RANK_TAKEN"
     assert "anna" in told.holder
-    assert 0 < told.lease_ends_ms <= LEASE_MS
+    assert 0 < told.lease_ends_ms <= LONG_LEASE_MS
 
 
-def test_a_lease_that_is_not_renewed_ends(cluster: Cluster, anna: Client, bert: Client) -> None:
-    model = anna.create(spec("expires"))
-    anna.claim_rank(model, 0)
+def test_a_lease_that_is_not_renewed_ends(tmp_path: Path) -> None:
+    options = ServerOptions(flags=("--segment-bytes", str(1 << 20), "--lease-ms", "2000"))
+    with (
+        Cluster(1, folder=tmp_path, options=options) as cluster,
+        Client(cluster, "anna").open_session() as anna,
+        Client(cluster, "bert").open_session() as bert,
+    ):
+        model = anna.create(spec("expires"))
+        anna.claim_rank(model, 0)
 
-    def taken() -> pb.ClaimRankResponse | None:
-        try:
-            return bert.claim_rank(model, 0)
-        except grpc.RpcError:
-            return None
+        def taken() -> pb.ClaimRankResponse | None:
+            try:
+                return bert.claim_rank(model, 0)
+            except grpc.RpcError:
+                return None
 
-    assert cluster.wait_for(taken, "the end of the lease", 10).lease_epoch == 2
+        assert cluster.wait_for(taken, "the end of the lease", 10, poll_s=0.2).lease_epoch == 2
 
 
 def test_a_renewed_lease_goes_on(cluster: Cluster, anna: Client) -> None:
@@ -163,7 +183,7 @@ def test_a_renewed_lease_goes_on(cluster: Cluster, anna: Client) -> None:
     claim = anna.claim_rank(model, 0)
     fields = {"session": anna.session, "secret": anna.secret, "model": model.model, "rank": 0}
     response = anna.call("RenewLease", pb.RenewLeaseRequest(**fields, lease_epoch=claim.lease_epoch))
-    assert response.lease_ms == LEASE_MS
+    assert response.lease_ms == LONG_LEASE_MS
     with pytest.raises(grpc.RpcError) as caught:
         anna.call("RenewLease", pb.RenewLeaseRequest(**fields, lease_epoch=claim.lease_epoch + 1))
     assert detail(caught.value).reason == "STALE_LEASE"
@@ -173,7 +193,7 @@ def test_every_leader_is_announced(cluster: Cluster, anna: Client) -> None:
     leaders = cluster.await_leaders(range(4))
     for node, address in cluster.addresses.items():
         stub = services.WatchStub(anna.channel(address))
-        stream = stub.Announcements(pb.AnnouncementsRequest(cluster=anna.cluster_id, client="test"), timeout=5)
+        stream = stub.Announcements(pb.AnnouncementsRequest(cluster=anna.cluster_id, client="test"), timeout=TIMEOUT_S)
         own = {group for group, leader in leaders.items() if leader == node}
         announced = (one for one in stream if not one.directory)
         heard = [next(announced) for _ in own]
@@ -208,7 +228,9 @@ def test_a_wiped_node_is_refused_under_its_old_number(tmp_path: Path) -> None:
         assert "ready" not in server.output()
         assert "Traceback" not in server.output(), server.output()
         assert server.terminate() == 0
-        answers = status.named(status.ask_all(list(cluster.addresses.values())))
+        answers = status.named(
+            status.ask_all(list(cluster.addresses.values()), timeout_s=TIMEOUT_S), timeout_s=TIMEOUT_S
+        )
         assert [one.node for one in answers] == [1, 2, 3], "those that answer name the one that does not"
         # Written down: nothing in the folder can make it vote again, not even the next start.
         server.start()
@@ -223,12 +245,12 @@ def test_a_node_whose_folder_was_put_back_to_an_older_copy_ends_and_names_the_re
         cluster.kill(2)
         shutil.copytree(data, tmp_path / "copy")
         cluster.start_server(2)
-        cluster.await_leaders(range(4))
+        caught_up(cluster)  # the others have heard from it in this life
         cluster.kill(2)
         shutil.rmtree(data)
         shutil.copytree(tmp_path / "copy", data)
         server.start()
-        assert server.wait(20) == 2
+        assert server.wait(60) == 2
         assert f"paramserver node replace 2 2={cluster.addresses[2]}" in server.output()
         assert "put back to an older copy" in server.output()
         assert "Traceback" not in server.output()
@@ -249,7 +271,7 @@ def test_a_new_folder_waits_for_all_members_and_can_be_stopped_meanwhile(tmp_pat
 def digests(cluster: Cluster) -> dict[tuple[int, int, int], set[tuple[int, str]]]:
     """(group, model, block) -> the (version, digest) pairs of its replicas."""
     found: dict[tuple[int, int, int], set[tuple[int, str]]] = {}
-    for node in status.reached(cluster.statuses(blocks=True)):
+    for node in status.reached(cluster.statuses(blocks=True, timeout_s=TIMEOUT_S)):
         for group in node.groups:
             for block in group.blocks:
                 key = (group.group, block.model, block.block)
@@ -259,6 +281,7 @@ def digests(cluster: Cluster) -> dict[tuple[int, int, int], set[tuple[int, str]]
 
 def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
     """One (version, digest) a block, once all replicas agree."""
+    caught_up(cluster)  # replicas that have all applied half of their logs agree, too
 
     def agreed() -> dict[tuple[int, int, int], tuple[int, str]] | None:
         found = digests(cluster)
@@ -270,7 +293,8 @@ def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
 
 
 def test_stopped_and_killed_servers_come_back_with_the_same_state(tmp_path: Path) -> None:
-    with Cluster(3, folder=tmp_path, options=SMALL) as cluster:
+    with Cluster(3, folder=tmp_path, options=CALM) as cluster:
+        caught_up(cluster)
         with Client(cluster, "anna") as anna, Client(cluster, "bert") as bert:
             anna.open_session()
             bert.open_session()
@@ -283,13 +307,11 @@ def test_stopped_and_killed_servers_come_back_with_the_same_state(tmp_path: Path
 
         assert cluster.terminate_all() == {1: 0, 2: 0, 3: 0}
         cluster.start()
-        cluster.await_leaders(range(4))
         assert settled(cluster) == before
 
         for node in cluster.addresses:
             cluster.kill(node)
         cluster.start()
-        cluster.await_leaders(range(4))
         assert settled(cluster) == before
         with Client(cluster, "anna") as again, Client(cluster, "bert") as other:
             again.open_session()
