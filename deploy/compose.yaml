@@ -1,6 +1,6 @@
 # Three servers, Prometheus and Grafana on one machine:
 #   docker compose -f deploy/compose.yaml up --build -d
-#   docker compose -f deploy/compose.yaml run --rm job
+#   docker compose -f deploy/compose.yaml run --rm job      (STEPS=2000 in front of it trains for longer)
 # Servers and workers speak TLS, with certificates that the first command makes. The page is at http://localhost:7191, Grafana at http://localhost:3000.
 name: paramserver
 
@@ -68,7 +68,7 @@ services:
   job:
     image: paramserver
     profiles: ["job"]
-    command: ["launch", "-n", "2", "--", "paramserver", "worker", "--steps", "500"]
+    command: ["launch", "-n", "2", "--", "paramserver", "worker", "--steps", "${STEPS:-500}"]
     environment:
       PARAMSERVER_SERVERS: server-1:7101,server-2:7101,server-3:7101
       PARAMSERVER_TLS_CA: /certs/ca.crt

@@ -1,7 +1,7 @@
 # kubectl apply -f deploy/kubernetes.yaml: three servers, a job of two workers that trains on them, a backup each night.
 # It needs the secrets that docs/operate/deploy.md makes.
 # Made from deploy/helm by `python -m tools.chart write`; change it there.
-# chart: c4847cfe036520d8cd358326da53f683993902d5ca5df89b992d8ee61c037b61
+# chart: ce720cfc25904d4aac4c8d7980367358dde2401f6bea8870ee51fbd0593a8fa9
 ---
 # Source: paramserver/templates/disruption.yaml
 # Groups of three go on without one server, and stop without two.
@@ -192,8 +192,9 @@ spec:
             - paramserver
             - worker
             - --steps
-            - "500"
+            - $(STEPS)
           env:
+            - {name: STEPS, value: "500"}
             - {name: PARAMSERVER_SERVERS, value: "paramserver-1.paramserver:7101,paramserver-2.paramserver:7101,paramserver-3.paramserver:7101"}
             - {name: PARAMSERVER_RANKS, value: "2"}
             - name: PARAMSERVER_RANK

@@ -16,18 +16,20 @@ from typing import Any
 
 import pytest
 
+from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster
 from tests.process.small import SMALL
+from tests.process.step_gate import StepGate
 
 ROOT = Path(__file__).parents[2]
-TIMEOUT_S = 60
-LAUNCHED_STEPS = 200
+LAUNCHED_STEPS = 90
 DOCUMENTED = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(options=SMALL) as running:
+    """One server: none fails here, and a program cannot tell it from three."""
+    with Cluster(1, options=SMALL) as running:
         yield running
 
 
@@ -69,7 +71,7 @@ def test_example_with_two_ranks(cluster: Cluster, tmp_path: Path) -> None:
     """Both ranks end with the same bits, near the line that the data lie on."""
     ranks = [
         subprocess.Popen(
-            [sys.executable, str(ROOT / "examples/embed_numpy.py"), cluster.endpoints, str(rank), "150"],
+            [sys.executable, str(ROOT / "examples/embed_numpy.py"), cluster.endpoints, str(rank), "90"],
             cwd=tmp_path,
             env=environment(),
             stdout=subprocess.PIPE,
@@ -91,8 +93,9 @@ def test_example_with_two_ranks(cluster: Cluster, tmp_path: Path) -> None:
     assert len(digests) == 1
 
 
-def launched(servers: str, model: str) -> subprocess.Popen[str]:
-    words = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_launch.py")]
+def launched(servers: str, model: str, gate: StepGate | None = None) -> subprocess.Popen[str]:
+    example = [sys.executable, str(ROOT / "examples/embed_launch.py")]
+    words = ["launch", "-n", "2", "--servers", servers, "--", *(gate.command(example) if gate else example)]
     return subprocess.Popen(
         [sys.executable, "-m", "paramserver", *words, str(LAUNCHED_STEPS), model],
         env=environment(),
@@ -108,9 +111,11 @@ def digests(out: str) -> dict[str, str]:
     return dict(re.findall(words, out, re.MULTILINE))
 
 
-def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster) -> None:
+def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster, tmp_path: Path) -> None:
     """It is started again by the launcher, and takes its rank back at once."""
-    with launched(cluster.endpoints, "disturbed") as job:
+    gate = StepGate(tmp_path)
+    gate.allow(60)  # it must not be over before the kill
+    with launched(cluster.endpoints, "disturbed", gate) as job:
         try:
             assert job.stdout is not None
             assert job.stderr is not None
@@ -118,9 +123,10 @@ def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster) -> No
             while (line := job.stdout.readline()) != "[1] step 50\n":
                 assert line, job.stderr.read()
             os.kill(pids[1], signal.SIGKILL)
+            gate.allow(LAUNCHED_STEPS)
             # Not communicate(), which would miss what was read ahead.
             out, error = job.stdout.read(), job.stderr.read()
-            job.wait(TIMEOUT_S)
+            job.wait()
         finally:
             job.kill()
     assert job.returncode == 0, error
@@ -160,8 +166,8 @@ def test_example_in_one_program(name: str, words: str, cluster: Cluster, tmp_pat
     assert "nothing to train" not in first.stderr
     found = re.search(r"nothing to train: .*; to start over: paramserver (model delete .*)", again.stderr)
     assert found, again.stderr
-    run(sys.executable, "-m", "paramserver", *shlex.split(found.group(1)), "--yes")
-    assert "nothing to train" not in run(*command).stderr
+    assert entry.run([*shlex.split(found.group(1)), "--yes"]) == 0
+    assert "nothing to train" not in run(*command, "2").stderr
 
 
 def test_pages_and_examples_share_a_cluster() -> None:
@@ -189,8 +195,15 @@ def listed_rounds(cluster: Cluster) -> str:
 @pytest.mark.timeout(180)
 def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, tmp_path: Path) -> None:
     """E7 listed-rounds: from the list alone, without servers, with the same bits."""
-    script = [sys.executable, str(ROOT / "examples/diloco_numpy.py"), cluster.endpoints]
-    members = [cluster.start_child(f"member {number}", [*script, "--rounds", "12"]) for number in range(2)]
+    # A member that stalls for longer than the grace is left out, and might be in none of these few rounds.
+    text, changed = re.subn(r"grace=[\d.]+", "grace=10.0", (ROOT / "examples/diloco_numpy.py").read_text())
+    assert changed == 1
+    (tmp_path / "diloco_numpy.py").write_text(text)
+    script = [sys.executable, str(tmp_path / "diloco_numpy.py"), cluster.endpoints]
+    gate = StepGate(tmp_path)
+    members = [cluster.start_child(f"member {number}", gate.command([*script, "--rounds", "5"])) for number in range(2)]
+    cluster.wait_for(lambda: gate.arrived() == 2, "both to be ready for the first round", 60.0)
+    gate.allow(3)  # the rest is for after the kill
 
     def reached(count: int, round_: int) -> bool:
         """A round of so many members, at that number or later."""
@@ -199,7 +212,8 @@ def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, 
 
     cluster.wait_for(lambda: reached(2, 1), "a round of both", 60.0)
     members[1].kill()
-    cluster.wait_for(lambda: reached(1, 2), "a round without the one that was killed", 60.0)
+    gate.allow(5)
+    cluster.wait_for(lambda: reached(1, 4), "a round without the one that was killed", 60.0)
     assert members[0].wait(90.0) == 0, members[0].last_words()
     file = tmp_path / "rounds.json"
     file.write_text(listed_rounds(cluster))

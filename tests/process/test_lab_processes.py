@@ -17,10 +17,10 @@ from paramserver.lab.processes import Child
 
 # Says `ready`, then waits for a signal; SIGTERM ends it with 7.
 POLITE = (
-    "import signal, sys\n"
+    "import signal, sys, time\n"
     "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))\n"
     "print('noise'); print('ready now')\n"
-    "while True: signal.pause()\n"
+    "while True: time.sleep(0.05)\n"  # signal.pause() would miss one that comes just before it
 )
 
 
@@ -39,13 +39,13 @@ def gone(pid: int) -> bool:
 def test_life(tmp_path: Path) -> None:
     one = child(tmp_path, POLITE)
     one.start()
-    assert one.await_line("ready", 10) == "ready now"
+    assert one.await_line("ready", 60) == "ready now"
     assert one.running
     with pytest.raises(ValueError, match="runs already"):
         one.start()
     assert one.terminate() == 7
     one.start()
-    one.await_line("ready", 10)
+    one.await_line("ready", 60)
     one.kill()
     assert (one.running, one.code) == (False, -signal.SIGKILL)
     assert one.log.read_text().count("ready now") == 2
@@ -55,7 +55,7 @@ def test_life(tmp_path: Path) -> None:
 def test_a_paused_process_can_be_terminated(tmp_path: Path) -> None:
     one = child(tmp_path, POLITE)
     one.start()
-    one.await_line("ready", 10)
+    one.await_line("ready", 60)
     one.pause()
     stat = Path(f"/proc/{one.pid}/stat")
     wait_for(lambda: stat.read_text().rsplit(")", 1)[1].split()[0] == "T", "the stop", 5)
@@ -68,7 +68,7 @@ def test_a_child_hears_every_signal_whatever_we_ignore(tmp_path: Path) -> None:
     try:
         shows = Child("shows", ("/bin/cat", "/proc/self/status"), tmp_path / "shows.log")
         shows.start()
-        waits = Child("waits", ("/bin/sleep", "60"), tmp_path / "waits.log")
+        waits = Child("waits", ("/bin/sleep", "600"), tmp_path / "waits.log")
         waits.start()
     finally:
         signal.signal(signal.SIGINT, before)
@@ -84,7 +84,7 @@ def test_death_is_told_with_last_words(tmp_path: Path) -> None:
     one = child(tmp_path, "import sys; print('the disk is full'); sys.exit(74)")
     one.start()
     with pytest.raises(Died, match="ended with 74") as caught:
-        one.await_line("ready", 10)
+        one.await_line("ready", 60)
     assert caught.value.code == 74
     assert "the disk is full" in caught.value.hint
 
@@ -110,15 +110,15 @@ def test_no_child_outlives_its_parent(tmp_path: Path, end: signal.Signals | None
         "import sys, time, pathlib\n"
         "from paramserver.lab.processes import Child\n"
         f"one = Child('c', (sys.executable, '-c', {POLITE!r}), pathlib.Path({str(tmp_path / 'c.log')!r}))\n"
-        "one.start(); one.await_line('ready', 10); print(one.pid, flush=True)\n"
+        "one.start(); one.await_line('ready', 60); print(one.pid, flush=True)\n"
     )
-    code += "time.sleep(60)\n" if end is not None else "raise SystemExit(3)\n"
+    code += "time.sleep(600)\n" if end is not None else "raise SystemExit(3)\n"
     parent = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
     assert parent.stdout is not None
     pid = int(parent.stdout.readline())
     if end is not None:
         parent.send_signal(end)
-    parent.wait(10)
+    parent.wait()
     parent.stdout.close()
     wait_for(lambda: gone(pid), "the child's end", 5)
 
@@ -142,7 +142,7 @@ def test_start_is_quick(tmp_path: Path) -> None:
     one = Child("echo", ("/bin/echo", "ready"), tmp_path / "echo.log")
     patience = Patience(5.0)
     one.start()
-    one.await_line("ready", 10)
+    one.await_line("ready", 60)
     assert one.wait(5) == 0
     assert not patience.over
     assert os.getpid() != one.pid

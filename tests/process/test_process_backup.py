@@ -20,13 +20,14 @@ import paramserver
 from paramserver.admin import backup, certificates
 from paramserver.admin.requests import Admin, Refused
 from paramserver.cli import entry
-from paramserver.errors import DeadlineExceeded
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 from paramserver.wire.tls import ACCESS_TOKEN
+from paramserver.wire.versions import part_name
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
+from tests.process.training import PATIENT_S
 
 ELEMENTS, LATER = 20_000, 6
 OPTIMIZER = paramserver.adam(0.1)
@@ -77,7 +78,7 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
         with patch.dict(os.environ, {ACCESS_TOKEN: reader}):
             code, _, wrong = command(capsys, "create", folder, "--servers", old.endpoints)
         assert (code, "(reader) may not call" in wrong) == (3, True)
-        with paramserver.connect(old.endpoints) as client:
+        with paramserver.connect(old.endpoints, timeout=PATIENT_S) as client:
             model = client.model("m", initial, optimizer=OPTIMIZER, ranks=1, rank=0, initial=initial)
             with paramserver.Publisher(client, "policy") as publisher:
                 weights = np.arange(200_000)
@@ -116,7 +117,7 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
         code, said, wrong = command(capsys, "restore", folder, "--servers", new.endpoints)
         assert code == 0, wrong
         assert f"m: version {saved}, equal digests on nodes 1" in said
-        with paramserver.connect(new.endpoints) as client:
+        with paramserver.connect(new.endpoints, timeout=PATIENT_S) as client:
             versions = [(one.epoch, one.version, one.digest) for one in client.describe("policy").published]
             assert versions == [(one.epoch, one.version, one.digest) for one in published]
             assert paramserver.Subscriber(client, "policy").pull()["w"].tolist() == weights.tolist()
@@ -137,28 +138,32 @@ def test_weights_that_are_published_in_parts_are_restored(
     with Cluster(1, folder=tmp_path / "old", options=options) as old:
         old.await_leaders(range(2))
         with (
-            paramserver.connect(old.endpoints, timeout=90) as one,
-            paramserver.connect(old.endpoints, timeout=90) as two,
+            paramserver.connect(old.endpoints, timeout=PATIENT_S) as one,
+            paramserver.connect(old.endpoints, timeout=PATIENT_S) as two,
         ):
             parts = [paramserver.Publisher(by, "whole", part=(at, 2), keep=1) for at, by in enumerate((one, two))]
             values = np.arange(50_000, dtype=np.float32)
 
-            def publish(part: int, version: int, timeout: float = 60) -> None:
-                parts[part].publish({f"w{part}": values + version}, version=version, timeout=timeout)
+            def publish(part: int, version: int) -> None:
+                parts[part].publish({f"w{part}": values + version}, version=version)
 
             with ThreadPoolExecutor(2) as threads:
                 for version in (1, 2):
                     list(threads.map(publish, (0, 1), (version, version)))
-            with pytest.raises(DeadlineExceeded):
-                publish(0, 3, timeout=3)
-            whole = paramserver.Subscriber(one, "whole").pull()
-            code, _, wrong = command(capsys, "create", folder, "--servers", old.endpoints)
+                ahead = threads.submit(publish, 0, 3)
+                try:
+                    old.wait_for(lambda: two.describe(part_name("whole", 0)).published[-1].version == 3, "part 0")
+                    whole = paramserver.Subscriber(one, "whole").pull()
+                    code, _, wrong = command(capsys, "create", folder, "--servers", old.endpoints)
+                    assert not ahead.done(), "it waits for the other part"
+                finally:
+                    publish(1, 3)
             assert code == 0, wrong
     with Cluster(1, folder=tmp_path / "new", options=options) as new:
         new.await_leaders(range(2))
         code, _, wrong = command(capsys, "restore", folder, "--servers", new.endpoints)
         assert code == 0, wrong
-        with paramserver.connect(new.endpoints) as client:
+        with paramserver.connect(new.endpoints, timeout=PATIENT_S) as client:
             weights = paramserver.Subscriber(client, "whole").pull()
             assert (weights.version, weights.digest) == (2, whole.digest)
             assert weights.safetensors == whole.safetensors
@@ -173,7 +178,10 @@ def test_a_stored_backup_is_restored_with_its_rounds(
             code, out, wrong = command(capsys, "restore", str(STORED), "--servers", new.endpoints)
             assert (code, said in out) == (0, True), wrong
             os.environ[ACCESS_TOKEN] = STORED_TOKEN
-        with paramserver.connect(new.endpoints) as client, paramserver.connect(new.endpoints) as other:
+        with (
+            paramserver.connect(new.endpoints, timeout=PATIENT_S) as client,
+            paramserver.connect(new.endpoints, timeout=PATIENT_S) as other,
+        ):
             kept = client.model("kept", rank=0)
             assert kept.pull()["w"].tolist() == [-1.75, -0.75, 0.25, 1.25]
             assert kept.push_pull({"w": np.zeros(4, np.float32)}).result()["w"].tolist() == [
@@ -205,7 +213,7 @@ def test_a_stored_folder_with_a_cut_is_backed_up_again(tmp_path: Path, capsys: p
         code, said, wrong = command(capsys, "create", str(tmp_path / "backup"), "--servers", address)
         assert (code, "one: version 3" in said, "two: version 1" in said) == (0, True, True), wrong
         assert "pin 2 of model 1: placed at step 3" in server.output(), "the first is that of the stored command"
-        with paramserver.connect(address) as client:
+        with paramserver.connect(address, timeout=PATIENT_S) as client:
             assert [client.model(name).pull()["w"].tolist() for name in ("one", "two")] == [[-3.0] * 4, [-1.0] * 4]
     finally:
         server.kill()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -19,10 +19,18 @@ from paramserver.wire.gradient_codecs import encode, received
 from paramserver.wire.spec import GradientCodec
 from tests.process.raw_client import Client
 from tests.process.small import SMALL
+from tests.process.training import PATIENT_S, final_of_all
 
 ELEMENTS, STEPS, KILL_AT, RATE = 40_000, 8, 4, np.float32(0.25)
 PUSH = (Codec.FP16, Codec.BF16)
 """By rank; weights come back to both in bf16, and sums are logged in bf16."""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Each test starts the server again that the one before has killed."""
+    with Cluster(3, folder=tmp_path_factory.mktemp("cluster"), options=SMALL) as running:
+        yield running
 
 
 def gradient(rank: int, step: int, weights: np.ndarray) -> np.ndarray:
@@ -31,53 +39,57 @@ def gradient(rank: int, step: int, weights: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.timeout(120)
-def test_a_run_whose_leader_is_killed_has_the_bits_of_plain_numpy_on_every_replica(tmp_path: Path) -> None:
+def test_a_run_whose_leader_is_killed_has_the_bits_of_plain_numpy_on_every_replica(cluster: Cluster) -> None:
     initial = np.random.default_rng(7).standard_normal(ELEMENTS, dtype=np.float32)
     kept = initial
-    with Cluster(3, folder=tmp_path, options=SMALL) as cluster:
-        cluster.await_leaders(range(4))
-        addresses = list(cluster.addresses.values())
-        with paramserver.connect(addresses) as one, paramserver.connect(addresses) as other:
-            ranks = [
-                client.model(
-                    "m",
-                    {"w": (ELEMENTS,)},
-                    optimizer=paramserver.sgd(float(RATE)),
-                    ranks=2,
-                    rank=rank,
-                    initial={"w": initial},
-                    block_bytes=16384,
-                    codec=PUSH[rank],
-                    weights_codec="bf16",
-                    log_codec="bf16",
-                )
-                for rank, client in enumerate((one, other))
-            ]
-            weights = [rank.pull() for rank in ranks]
-            killed = 0
-            for step in range(STEPS):
-                seen = rounded(Codec.BF16, kept)
-                assert [got.flat.tobytes() for got in weights] == [seen.tobytes()] * 2, f"weights of step {step}"
-                gradients = [gradient(number, step, got["w"]) for number, got in enumerate(weights)]
-                futures = [rank.push_pull({"w": made}) for rank, made in zip(ranks, gradients, strict=True)]
-                if step == KILL_AT:
-                    killed = cluster.leader_of(1)
-                    cluster.kill(killed)
-                weights = [future.result() for future in futures]
-                total = rounded(PUSH[0], gradients[0]) + rounded(PUSH[1], gradients[1])
-                kept = kept - RATE * (rounded(Codec.BF16, total) / np.float32(2))
-            cluster.start_server(killed)
-            reader = one.model("m")
-            newest = reader.pull()
-            assert (newest.version, newest.flat.tobytes()) == (STEPS, kept.tobytes())
-            assert reader.pull(if_newer_than=STEPS) is None
-            assert reader.pull(if_newer_than=STEPS - 1).flat.tobytes() == kept.tobytes()
-        with Client(cluster, "reader") as raw:
-            raw.open_session()
-            model = raw.call("DescribeModel", pb.DescribeModelRequest(name="m"))
-            for node in cluster.addresses:
-                for codec in Codec:
-                    assert _pulled(cluster, raw, model, node, codec).tobytes() == rounded(codec, kept).tobytes()
+    cluster.start()
+    cluster.await_leaders(range(4))
+    addresses = list(cluster.addresses.values())
+    with (
+        paramserver.connect(addresses, timeout=PATIENT_S) as one,
+        paramserver.connect(addresses, timeout=PATIENT_S) as other,
+    ):
+        ranks = [
+            client.model(
+                "m",
+                {"w": (ELEMENTS,)},
+                optimizer=paramserver.sgd(float(RATE)),
+                ranks=2,
+                rank=rank,
+                initial={"w": initial},
+                block_bytes=16384,
+                codec=PUSH[rank],
+                weights_codec="bf16",
+                log_codec="bf16",
+            )
+            for rank, client in enumerate((one, other))
+        ]
+        weights = [rank.pull() for rank in ranks]
+        killed = 0
+        for step in range(STEPS):
+            seen = rounded(Codec.BF16, kept)
+            assert [got.flat.tobytes() for got in weights] == [seen.tobytes()] * 2, f"weights of step {step}"
+            gradients = [gradient(number, step, got["w"]) for number, got in enumerate(weights)]
+            futures = [rank.push_pull({"w": made}) for rank, made in zip(ranks, gradients, strict=True)]
+            if step == KILL_AT:
+                killed = cluster.leader_of(1)
+                cluster.kill(killed)
+            weights = [future.result() for future in futures]
+            total = rounded(PUSH[0], gradients[0]) + rounded(PUSH[1], gradients[1])
+            kept = kept - RATE * (rounded(Codec.BF16, total) / np.float32(2))
+        cluster.start_server(killed)
+        assert final_of_all(cluster, "m", STEPS).versions == {STEPS}  # any replica may answer what follows
+        reader = one.model("m")
+        newest = reader.pull()
+        assert (newest.version, newest.flat.tobytes()) == (STEPS, kept.tobytes())
+        assert reader.pull(if_newer_than=STEPS) is None
+        assert reader.pull(if_newer_than=STEPS - 1).flat.tobytes() == kept.tobytes()
+    with Client(cluster, "reader") as raw:
+        raw.open_session()
+        model = raw.call("DescribeModel", pb.DescribeModelRequest(name="m"))
+        for node in cluster.addresses:
+            for codec in Codec:
+                assert _pulled(cluster, raw, model, node, codec).tobytes() == rounded(codec, kept).tobytes()
 
 
 def _pulled(cluster: Cluster, raw: Client, model: Any, node: int, codec: Codec) -> np.ndarray:
@@ -94,44 +106,47 @@ def _pulled(cluster: Cluster, raw: Client, model: Any, node: int, codec: Codec) 
             version=STEPS,
             codec=int(codec),
         )
-        for frame in stub.Pull(request, timeout=20):
+        for frame in stub.Pull(request, timeout=PATIENT_S):
             assert (frame.header.codec, frame.header.crc) == (codec, crc32c(frame.payload))
             parts[frame.header.block] = decode(codec, frame.payload, len(frame.payload) // (4 if codec == 1 else 2))
     return np.concatenate([parts[block] for block in sorted(parts)])
 
 
 @pytest.mark.timeout(120)
-def test_codecs_with_error_feedback_send_the_same_bytes_to_the_next_leader(tmp_path: Path) -> None:
+def test_codecs_with_error_feedback_send_the_same_bytes_to_the_next_leader(cluster: Cluster) -> None:
     """S12 encode-once: a gradient that was encoded anew for it would have the error of the first time in it."""
     zeros = np.zeros(ELEMENTS, np.float32)
-    with Cluster(3, folder=tmp_path, options=SMALL) as cluster:
-        cluster.await_leaders(range(4))
-        addresses = list(cluster.addresses.values())
-        with paramserver.connect(addresses) as one, paramserver.connect(addresses) as other:
-            ranks = [
-                client.model(
-                    "m",
-                    {"w": zeros},
-                    optimizer=paramserver.sgd(float(RATE)),
-                    ranks=2,
-                    rank=rank,
-                    initial={"w": zeros},
-                    codec=codec,
-                )
-                for rank, (client, codec) in enumerate(((one, "int8"), (other, "topk")))
+    cluster.start()
+    cluster.await_leaders(range(4))
+    addresses = list(cluster.addresses.values())
+    with (
+        paramserver.connect(addresses, timeout=PATIENT_S) as one,
+        paramserver.connect(addresses, timeout=PATIENT_S) as other,
+    ):
+        ranks = [
+            client.model(
+                "feedback",
+                {"w": zeros},
+                optimizer=paramserver.sgd(float(RATE)),
+                ranks=2,
+                rank=rank,
+                initial={"w": zeros},
+                codec=codec,
+            )
+            for rank, (client, codec) in enumerate(((one, "int8"), (other, "topk")))
+        ]
+        left_out, kept = [zeros, zeros], zeros
+        for step in range(STEPS):
+            gradients = [gradient(rank, step, kept) for rank in range(2)]
+            futures = [rank.push_pull({"w": made}) for rank, made in zip(ranks, gradients, strict=True)]
+            if step == KILL_AT:
+                cluster.kill(cluster.leader_of(1))
+            weights = [future.result() for future in futures]
+            wanted = [made + missing for made, missing in zip(gradients, left_out, strict=True)]
+            sent = [
+                floats(received(codec, encode(codec, values), ELEMENTS))
+                for codec, values in zip(GradientCodec, wanted, strict=True)
             ]
-            left_out, kept = [zeros, zeros], zeros
-            for step in range(STEPS):
-                gradients = [gradient(rank, step, kept) for rank in range(2)]
-                futures = [rank.push_pull({"w": made}) for rank, made in zip(ranks, gradients, strict=True)]
-                if step == KILL_AT:
-                    cluster.kill(cluster.leader_of(1))
-                weights = [future.result() for future in futures]
-                wanted = [made + missing for made, missing in zip(gradients, left_out, strict=True)]
-                sent = [
-                    floats(received(codec, encode(codec, values), ELEMENTS))
-                    for codec, values in zip(GradientCodec, wanted, strict=True)
-                ]
-                left_out = [all_of_it - some for all_of_it, some in zip(wanted, sent, strict=True)]
-                kept = kept - RATE * ((sent[0] + sent[1]) / np.float32(2))
-                assert [got.flat.tobytes() for got in weights] == [kept.tobytes()] * 2, f"after step {step}"
+            left_out = [all_of_it - some for all_of_it, some in zip(wanted, sent, strict=True)]
+            kept = kept - RATE * ((sent[0] + sent[1]) / np.float32(2))
+            assert [got.flat.tobytes() for got in weights] == [kept.tobytes()] * 2, f"after step {step}"

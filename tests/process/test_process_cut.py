@@ -22,6 +22,7 @@ from paramserver.cli.backup import Lines
 from paramserver.lab.cluster import Cluster
 from paramserver.worker.checkpoint import files
 from tests.process.small import SMALL
+from tests.process.training import PATIENT_S
 
 ELEMENTS, BACKUPS, LEAST = 60_000, 5, 3
 OPTIONS = replace(SMALL, flags=(*SMALL.flags, "--groups", "3"))
@@ -36,9 +37,9 @@ def two_models(client: paramserver.Client) -> list[paramserver.Model]:
 
 
 def backed_up(cluster: Cluster, folder: Path) -> backup_folder.Manifest:
-    with paramserver.connect(cluster.endpoints, timeout=60) as client, backup_folder.open_new(folder) as to:
+    with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client, backup_folder.open_new(folder) as to:
         return backup.create(
-            client, Admin(list(cluster.addresses.values())), to, timeout_s=60, report=Lines(sys.stdout)
+            client, Admin(list(cluster.addresses.values())), to, timeout_s=PATIENT_S, report=Lines(sys.stdout)
         )
 
 
@@ -48,7 +49,7 @@ def test_models_that_are_stepped_in_turns_are_backed_up_in_step(tmp_path: Path) 
     enough, rounds = threading.Event(), []
     with Cluster(1, folder=tmp_path / "cluster", options=OPTIONS) as cluster, ThreadPoolExecutor(1) as threads:
         cluster.await_leaders(range(4))
-        with paramserver.connect(cluster.endpoints, timeout=60) as client:
+        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             models = two_models(client)
 
             def train() -> None:
@@ -80,7 +81,7 @@ def test_leaders_that_die_during_a_backup_cost_it_nothing(tmp_path: Path) -> Non
     enough, trained = threading.Event(), dict[int, bytes]()
     with Cluster(3, folder=tmp_path / "old", options=OPTIONS) as cluster, ThreadPoolExecutor(1) as threads:
         cluster.await_leaders(range(4))
-        with paramserver.connect(cluster.endpoints, timeout=60) as client:
+        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             models = two_models(client)
 
             def train() -> None:
@@ -113,9 +114,9 @@ def test_leaders_that_die_during_a_backup_cost_it_nothing(tmp_path: Path) -> Non
     assert steps["first"] - steps["second"] in (0, 1)
     with Cluster(1, folder=tmp_path / "new", options=OPTIONS) as cluster:
         cluster.await_leaders(range(4))
-        with paramserver.connect(cluster.endpoints, timeout=60) as client:
+        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             admin = Admin([cluster.addresses[1]])
-            backup.restore(client, admin, tmp_path / "backup", made, timeout_s=60, report=Lines(sys.stdout))
+            backup.restore(client, admin, tmp_path / "backup", made, timeout_s=PATIENT_S, report=Lines(sys.stdout))
             for name, step in steps.items():
                 assert client.model(name).pull()["w"].tobytes() == trained[step], name
 
@@ -123,7 +124,7 @@ def test_leaders_that_die_during_a_backup_cost_it_nothing(tmp_path: Path) -> Non
 @pytest.fixture(scope="module")
 def resting() -> Iterator[tuple[Cluster, paramserver.Client]]:
     """Two models and two published names, of which none changes by itself."""
-    with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=60) as client:
+    with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
         two_models(client)
         for value, name in enumerate(("actor", "critic")):
             with paramserver.Publisher(client, name) as publisher:
@@ -141,13 +142,12 @@ def test_pins_are_renewed_while_a_file_is_written(resting: tuple[Cluster, params
             cluster.wait_for(
                 lambda: any(one.kwargs.get("pin") and one.args[0] == second for one in renew.call_args_list),
                 "a renewal of the second pin",
-                10,
             )
         return write(*arguments)
 
     with Cut(client) as cut, patch.object(files, "write", slowly):
         first, second = cut.trained
-        assert cut.save(first, tmp_path / "first.npz", 60, lambda *_: None).step == 0
+        assert cut.save(first, tmp_path / "first.npz", PATIENT_S, lambda *_: None).step == 0
 
 
 def test_a_backup_that_goes_on_has_the_rates_of_now(

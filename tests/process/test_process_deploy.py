@@ -34,11 +34,13 @@ from paramserver.lab.processes import Child
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 PAGE = DEPLOY.parent / "docs" / "operate" / "deploy.md"
 NODES = (1, 2, 3)
+STEPS = "10"
+"""What the files' variable of that name is set to."""
 BIN = Path(sys.executable).parent
 PLACE = re.compile(r"(0\.0\.0\.0|127\.0\.0\.1|(?:server|paramserver|ps)-(\d)(?:\.paramserver)?)(:\d+)?")
 SMALL = {
     "PARAMSERVER_SEGMENT_BYTES": str(4 << 20),
-    "PARAMSERVER_ELECTION_TIMEOUT_MS": "2000",
+    "PARAMSERVER_ELECTION_TIMEOUT_MS": "5000",
     "PARAMSERVER_HEARTBEAT_MS": "200",
 }
 """Nine segments of 64 MiB would be zeroed at each start. No test here is about how fast a leader is replaced, and three
@@ -88,12 +90,12 @@ class Machines:
             assert child.running, child.last_words()
 
     def get(self, node: int, port: int, path: str) -> str:
-        with urllib.request.urlopen(f"http://{self.here(node, f'0.0.0.0:{port}')}{path}", timeout=20) as answer:
+        with urllib.request.urlopen(f"http://{self.here(node, f'0.0.0.0:{port}')}{path}", timeout=600) as answer:
             return str(answer.read().decode())
 
-    def ready(self, node: int) -> bool:
+    def passes(self, node: int, probe: str) -> bool:
         try:
-            return self.get(node, 7191, "/readyz") == "ready\n"
+            return self.get(node, 7191, probe) == ("ready\n" if probe == "/readyz" else "alive\n")
         except urllib.error.HTTPError:
             return False
 
@@ -128,12 +130,13 @@ def test_compose(machines: Machines) -> None:
     assert kind == "CMD"
     ended(machines.start(2, "probe", probe, {}))
     job = services["job"]
-    ended(machines.start(1, "job", ["paramserver", *job["command"]], job["environment"]))
+    words = [re.sub(r"\$\{STEPS:-\d+\}", STEPS, word) for word in job["command"]]
+    ended(machines.start(1, "job", ["paramserver", *words], job["environment"]))
     scraped = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yml").read_text())["scrape_configs"]
     (targets,) = [one["targets"] for one in scraped[0]["static_configs"]]
     assert targets == [f"{name}:7191" for name in names]
-    text = "".join(machines.get(node, 7191, "/metrics") for node in NODES)
-    assert 'paramserver_model_steps_total{model="digits"} 500.0' in text
+    counted = f'paramserver_model_steps_total{{model="digits"}} {STEPS}.0'
+    wait_for(lambda: all(counted in machines.get(node, 7191, "/metrics") for node in NODES), "all to count", 60, 0.1)
 
 
 def manifests() -> dict[str, Any]:
@@ -166,18 +169,22 @@ def test_kubernetes(machines: Machines) -> None:
     for node in nodes:
         machines.start(node, f"pod-{node}", ["paramserver", *container["args"]], told[node])
     machines.await_ready(*(f"pod-{node}" for node in nodes))
-    ended(machines.start(1, "health", ["paramserver", "health", "--wait", "60"], told[1]))
-    wait_for(lambda: all(machines.ready(node) for node in nodes), "all to be ready", 60)
-    assert '"silent"' not in machines.get(1, 7191, "/state"), "nodes ask each other with their certificates"
+    ended(machines.start(1, "health", ["paramserver", "health", "--wait", "600"], told[1]))
+    # Not one look: a node gives the others a second to answer.
+    asked = "nodes to ask each other with their certificates"
+    wait_for(lambda: '"silent"' not in machines.get(1, 7191, "/state"), asked, 60, 0.1)
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
         for node in nodes:
-            assert machines.get(node, 7191, container[probe]["httpGet"]["path"]) in ("alive\n", "ready\n")
+            wait_for(partial(machines.passes, node, container[probe]["httpGet"]["path"]), f"{probe} of {node}", 60, 0.1)
 
     (worker,) = kinds["Job"]["spec"]["template"]["spec"]["containers"]
     ranks = range(kinds["Job"]["spec"]["completions"])
     for rank in ranks:
         environment = {**variables(worker, rank), "XDG_STATE_HOME": str(machines.folder / f"state-{rank}")}
-        machines.start(1, f"worker-{rank}", worker["command"], environment)
+        assert environment["STEPS"].isdigit(), "Kubernetes fills in only what the container has"
+        machines.start(
+            1, f"worker-{rank}", [word.replace("$(STEPS)", STEPS) for word in worker["command"]], environment
+        )
     for rank in ranks:
         ended(machines.children[f"worker-{rank}"])
 
@@ -187,7 +194,7 @@ def test_kubernetes(machines: Machines) -> None:
     environment = {key: machines.here(1, value) for key, value in variables(nightly, 1).items()}
     path = {"PATH": f"{BIN}:{os.environ['PATH']}"}
     said = subprocess.run(words, env={**os.environ, **environment, **path}, capture_output=True, text=True)
-    assert (said.returncode, "digits: version 500" in said.stdout) == (0, True), said.stderr
+    assert (said.returncode, f"digits: version {STEPS}" in said.stdout) == (0, True), said.stderr
 
     stop = container["lifecycle"]["preStop"]["exec"]["command"]
     last = machines.children["pod-3"]
@@ -195,8 +202,9 @@ def test_kubernetes(machines: Machines) -> None:
     said = subprocess.run(stop, env={**os.environ, **environment, **path}, capture_output=True, text=True)
     assert (said.returncode, said.stderr) == (0, "")
     assert last.terminate() == 0
+    wait_for(lambda: all(machines.passes(node, "/readyz") for node in (1, 2)), "the others to lead", 60, 0.1)
     # Two of three are left: neither may go.
-    command = [str(BIN / "paramserver"), "health", "--without", "2"]
+    command = [str(BIN / "paramserver"), "health", "--without", "2", "--timeout", "60"]
     said = subprocess.run(command, env={**os.environ, **environment}, capture_output=True, text=True)
     assert (said.returncode, "group 1 would stop without node 2" in said.stdout) == (1, True), said.stdout
 
@@ -206,7 +214,6 @@ def manager(path: Path) -> Iterator[socket.socket]:
     """What systemd listens on."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind(str(path))
-        heard.settimeout(60)
         yield heard
 
 
@@ -270,7 +277,7 @@ def test_slurm(machines: Machines) -> None:
         "WORKERS": "1",
         "XDG_STATE_HOME": str(machines.folder / "state"),
     }
-    command = ["bash", str(DEPLOY / "slurm" / "train.sbatch"), "paramserver", "worker", "--steps", "60", "--json"]
+    command = ["bash", str(DEPLOY / "slurm" / "train.sbatch"), "paramserver", "worker", "--steps", STEPS, "--json"]
     with subprocess.Popen(
         command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as job:

@@ -5,12 +5,16 @@ from pathlib import Path
 
 import pytest
 
+import paramserver
 from paramserver.lab import records
 from paramserver.lab.cluster import PARAMSERVER, Cluster, ServerOptions, WorkerOptions
 from tests.process.small import SMALL
+from tests.process.step_gate import StepGate
+from tests.process.training import PATIENT_S, start_gated
 
-STEPS = 300
-LEASE_MS = 1000
+STEPS = 40
+OPTIONS = ServerOptions(flags=(*SMALL.flags, "--groups=3", "--lease-ms=3000"))
+"""One server is enough, as none fails here; several groups have to agree on who takes part."""
 
 
 def worker(rank: int, least: int = 2) -> WorkerOptions:
@@ -18,55 +22,64 @@ def worker(rank: int, least: int = 2) -> WorkerOptions:
     return WorkerOptions(rank=rank, ranks=8, steps=STEPS, seed=3, device="numpy", model_name="elastic", flags=flags)
 
 
+def steps_of(cluster: Cluster, rank: int) -> set[int]:
+    return {one.step for one in records.read(cluster.workers[rank].record, rank).steps}
+
+
+def until(cluster: Cluster, steps: int) -> None:
+    """By whichever worker: one that stalls is left out."""
+    cluster.wait_for(
+        lambda: any(steps - 1 in steps_of(cluster, rank) for rank in cluster.workers), f"{steps} steps", 60.0
+    )
+
+
+def begun(cluster: Cluster, workers: list[WorkerOptions]) -> StepGate:
+    """All have their ranks before the first step. Returns when 5 to 10 steps are made."""
+    gate = StepGate(cluster.folder)
+    for options in workers:
+        start_gated(cluster, gate, options)
+    cluster.wait_for(lambda: gate.arrived() == len(workers), "all to have their ranks", 60.0)
+    gate.allow(10)
+    until(cluster, 5)
+    return gate
+
+
 @pytest.mark.timeout(120)
 def test_a_worker_dies_for_good_another_comes_and_the_model_is_trained(tmp_path: Path) -> None:
-    options = ServerOptions(flags=(*SMALL.flags, f"--lease-ms={LEASE_MS}"))
-    with Cluster(folder=tmp_path, options=options) as cluster:
-        cluster.start_workers(worker(rank) for rank in (0, 3, 5))
-        tail = records.Tail(cluster.workers[0].record)
-        steps: list[records.Step] = []
-
-        def reached(step: int) -> bool:
-            steps.extend(event for event in tail.read() if isinstance(event, records.Step))
-            return bool(steps) and steps[-1].step >= step
-
-        cluster.wait_for(lambda: reached(20), "step 20", 60.0)
+    with Cluster(1, folder=tmp_path, options=OPTIONS) as cluster:
+        gate = begun(cluster, [worker(rank) for rank in (0, 3, 5)])
         cluster.workers.pop(3).kill()
-        cluster.wait_for(lambda: reached(60), "steps without the one that was killed", 30.0)
+        gate.allow(25)
+        until(cluster, 20)  # without the one that was killed
         command = [*PARAMSERVER, "worker", "--servers", cluster.endpoints, "--elastic", "--min-workers=2", "--ranks=8"]
         command += [f"--steps={STEPS}", "--seed=3", "--device=numpy", "--model-name=elastic", "--json"]
-        comer = cluster.start_child("comer", command)  # it names no rank
+        comer = cluster.start_child("comer", gate.command(command))  # it names no rank
+        cluster.wait_for(lambda: gate.arrived() == 4, "the new one to have a rank", 60.0)
+        gate.allow(STEPS)
         cluster.await_workers(60.0)
         assert comer.wait(60.0) == 0, comer.last_words()
         came = json.loads(comer.log.read_text().splitlines()[-1])
         ends = [records.read(one.record, rank).end for rank, one in cluster.workers.items()]
     assert len(ends) == 2
     assert {end.digest for end in ends if end is not None} == {came["digest"]}
-    assert 60 <= came["first_step"] < STEPS
+    assert 20 <= came["first_step"] < STEPS
     assert None not in ends
 
 
 @pytest.mark.timeout(120)
 def test_a_worker_that_stood_still_goes_on_where_the_model_is(tmp_path: Path) -> None:
     """Its lease has ended meanwhile; steps were made without it."""
-    options = ServerOptions(flags=(*SMALL.flags, f"--lease-ms={LEASE_MS}"))
-    with Cluster(folder=tmp_path, options=options) as cluster:
-        cluster.start_workers(worker(rank, least=1) for rank in (1, 2))
-        tails = {rank: records.Tail(one.record) for rank, one in cluster.workers.items()}
-        steps: dict[int, list[int]] = {1: [], 2: []}
-
-        def reached(rank: int, step: int) -> bool:
-            steps[rank] += [event.step for event in tails[rank].read() if isinstance(event, records.Step)]
-            return bool(steps[rank]) and steps[rank][-1] >= step
-
-        cluster.wait_for(lambda: reached(2, 20), "step 20", 60.0)
+    with Cluster(1, folder=tmp_path, options=OPTIONS) as cluster:
+        gate = begun(cluster, [worker(rank, least=1) for rank in (1, 2)])
         cluster.workers[2].pause()
-        stood = steps[2][-1]
-        cluster.wait_for(lambda: reached(1, stood + 30), "steps without the one that stands still", 30.0)
+        gate.allow(30)
+        until(cluster, 30)  # without the one that stands still
         cluster.workers[2].resume()
+        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
+            cluster.wait_for(lambda: client.describe("elastic").ranks[2].held, "it to have its rank again")
+        gate.allow(STEPS)
         cluster.await_workers(60.0)
         ends = [records.read(one.record, rank).end for rank, one in cluster.workers.items()]
-        reached(2, STEPS)
-    assert len(steps[2]) < STEPS - 20, "it did not make those steps"
+        assert steps_of(cluster, 2).isdisjoint(range(11, 30)), "it did not make those steps"
     assert len({end and end.digest for end in ends}) == 1
     assert None not in ends

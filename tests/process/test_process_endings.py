@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.lab.cluster import Cluster
+from paramserver.lab.ports import ReservedPorts
 from tests.process.small import SMALL
 
 ROOT = Path(__file__).parents[2]
@@ -19,7 +20,7 @@ import numpy as np
 import paramserver
 from paramserver import aio
 
-servers, name = sys.argv[1:]
+servers, name, nobody = sys.argv[1:]
 zeros = {"w": np.zeros(1000, np.float32)}
 
 def model_of(client):
@@ -39,8 +40,8 @@ with paramserver.connect(servers) as client:
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in a process of the background
 with paramserver.connect(servers) as client:
     model = model_of(client)
-    threading.Timer(0.1, signal.raise_signal, (signal.SIGINT,)).start()
     try:
+        threading.Timer(0.1, signal.raise_signal, (signal.SIGINT,)).start()
         while True:
             model.push_pull(zeros).result()
     except KeyboardInterrupt:
@@ -72,7 +73,7 @@ threading.Thread(target=work, daemon=True).start()
 begun.wait()
 """,
     "a daemon thread that connects": """
-threading.Thread(target=paramserver.connect, args=("127.0.0.1:9",), daemon=True).start()
+threading.Thread(target=paramserver.connect, args=(nobody,), daemon=True).start()
 """,
 }
 
@@ -86,5 +87,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_program_ends_without_a_word(cluster: Cluster, ending: str) -> None:
     command = [sys.executable, "-c", BEGIN + ENDINGS[ending], cluster.endpoints, ending.replace(" ", "-")]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    with ReservedPorts(1) as silent:
+        command.append(f"{silent.host}:{silent.numbers[0]}")
+        ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")

@@ -4,10 +4,12 @@ partitions of a leader, and one cluster whose servers take faults, in turn, whil
 
 from __future__ import annotations
 
+import calendar
 import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import grpc
@@ -19,24 +21,41 @@ from paramserver.lab import records
 from paramserver.lab.cluster import Cluster, ServerOptions, WorkerOptions
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.process.raw_client import Client, block_of, detail, spec
-from tests.process.test_process_reads import NEVER_BACK, Reader, numbers, opened, step
+from tests.process.test_process_reads import Reader, numbers, opened, step
+from tests.process.training import PATIENT_S
 
 GROUPS = range(4)
+ELECTION_MS = 3000
+"""Longer than a busy machine stalls a process or a disk: leaders change by the faults of the tests alone."""
+FLAGS = (
+    f"--election-timeout-ms={ELECTION_MS}",
+    "--heartbeat-ms=200",
+    "--prefer-after-ms=0",
+    "--lease-ms=3600000",  # raw clients renew none
+    f"--segment-bytes={1 << 20}",
+)
 
 
 def terms(cluster: Cluster) -> dict[int, int]:
     """The highest of each group."""
     found: dict[int, int] = {}
-    for node in status.reached(cluster.statuses()):
+    for node in status.reached(cluster.statuses(timeout_s=PATIENT_S)):
         for group in node.groups:
             found[group.group] = max(found.get(group.group, 0), group.term)
     return found
 
 
+def successor(cluster: Cluster, old: int, group: int) -> int:
+    others = [node for node in cluster.addresses if node != old]
+    return cluster.wait_for(
+        lambda: status.leader_of([cluster.status(node) for node in others], group), "another leader", 60, 0.2
+    ).node
+
+
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     # Without snapshots the log only grows: no file of it is free to be used again when the disk is full.
-    options = ServerOptions(flags=(*NEVER_BACK.flags, "--snapshot-log-bytes-min", str(256 << 20)))
+    options = ServerOptions(flags=(*FLAGS, "--snapshot-log-bytes-min", str(256 << 20)))
     with Cluster(3, folder=tmp_path_factory.mktemp("faults"), options=options, links=True, faults=True) as running:
         yield running
 
@@ -51,22 +70,13 @@ def test_a_leader_cut_off_one_way_is_replaced_and_serves_no_linearizable_read(cl
         step(anna, model, claim, group, 0)
         reader = Reader(cluster, anna, model, group)
         old = cluster.leader_of(group)
-        others = [node for node in cluster.addresses if node != old]
         assert reader.until_linearizable(old).version == 1
         before = terms(cluster)
 
         cluster.links.one_way(old, hears=hears)
-        cluster.wait_for(
-            lambda: status.leader_of([cluster.status(node) for node in others], group), "another leader of the group"
-        )
-        stream = anna.stream(
-            model,
-            group,
-            node=status.leader_of([cluster.status(node) for node in others], group).node,  # type: ignore[union-attr]
-            rank=0,
-            lease_epoch=claim.lease_epoch,
-            view=claim.view.number,
-        )
+        new = successor(cluster, old, group)
+        assert reader.until_linearizable(new).version == 1  # it serves, too
+        stream = anna.stream(model, group, node=new, rank=0, lease_epoch=claim.lease_epoch, view=claim.view.number)
         assert stream.receive().header.status == pb.STREAM_OPEN
         block = next(shard.first_block for shard in model.shards if shard.group == group)
         stream.push(block, 1, block_of(numbers(1), block))
@@ -95,13 +105,25 @@ def training(cluster: Cluster) -> Cluster:
 
 def until_more_steps(cluster: Cluster, count: int = 10) -> None:
     worker = cluster.workers[0]
+    tail, steps = records.Tail(worker.record), list[records.Step]()
+    tail.read()
 
-    def done() -> int:
+    def done() -> bool:
         assert worker.running, worker.last_words()
-        return records.read(worker.record, 0).last_step
+        steps.extend(event for event in tail.read() if isinstance(event, records.Step))
+        return len(steps) >= count
 
-    start = done()
-    cluster.wait_for(lambda: done() >= start + count, f"{count} more steps")
+    cluster.wait_for(done, f"{count} more steps", 60)
+
+
+@contextmanager
+def resting(cluster: Cluster) -> Iterator[None]:
+    """While a fault only runs out, steps would cost much and show nothing."""
+    cluster.workers[0].pause()
+    try:
+        yield
+    finally:
+        cluster.workers[0].resume()
 
 
 def asked(cluster: Cluster, node: int) -> NodeSnapshot | None:
@@ -110,7 +132,7 @@ def asked(cluster: Cluster, node: int) -> NodeSnapshot | None:
 
 
 def test_status_and_log_say_that_faults_can_be_injected(training: Cluster) -> None:
-    shown = training.command("status")
+    shown = training.command("status", f"--timeout={PATIENT_S}")
     assert re.search(
         r"! node 2: fault injection is on: this server is for tests only; now: nothing is wrong", shown.stdout
     )
@@ -139,6 +161,15 @@ def most_elections(cluster: Cluster, strike: Callable[[], None], *, enough: int)
     return least
 
 
+def logged_time_s(cluster: Cluster, node: int) -> float:
+    """The time that the node puts on a line now. Other lines may come before and after it."""
+    said = cluster.servers[node].output
+    known = len(said())
+    cluster.faults(node).disk(slow_ms=0)
+    line = cluster.wait_for(lambda: re.search(r"(?m)^(\S{19}).*fault injection: disk", said()[known:]), "its line")
+    return calendar.timegm(time.strptime(line[1], "%Y-%m-%dT%H:%M:%S"))
+
+
 def test_a_wall_clock_that_jumps_changes_nothing_but_timestamps(training: Cluster) -> None:
     cluster = training
 
@@ -148,10 +179,8 @@ def test_a_wall_clock_that_jumps_changes_nothing_but_timestamps(training: Cluste
         now_s = time.time()
         for node, jump_s in ((1, 5 * 3600.0), (2, -3 * 3600.0)):
             cluster.faults(node).clock(jump_s=jump_s, drift=0.5)
-            cluster.faults(node).disk(slow_ms=0)  # is logged, with the new time
-            line = cluster.servers[node].output().splitlines()[-1]
-            jumped = [time.strftime("%Y-%m-%dT%H:%M", time.gmtime(now_s + jump_s + late_s)) for late_s in (0, 60)]
-            assert line[:16] in jumped, line
+            logged_s = logged_time_s(cluster, node) - jump_s
+            assert now_s - 1 <= logged_s <= now_s + 1.5 * (time.time() - now_s) + 1
 
     assert most_elections(cluster, jump, enough=0) == 0
     for node in (1, 2):
@@ -164,9 +193,10 @@ def test_an_interpreter_that_stalls_costs_at_most_one_election(training: Cluster
     def stall() -> None:
         stalled = cluster.leader_of(1)
         started_s = time.monotonic()
-        cluster.faults(stalled).stall(2.0)
+        cluster.faults(stalled).stall(2.5 * ELECTION_MS / 1000)
         until_more_steps(cluster)
-        cluster.wait_for(lambda: asked(cluster, stalled), "it to answer again")
+        with resting(cluster):
+            cluster.wait_for(lambda: asked(cluster, stalled), "it to answer again")
         assert time.monotonic() - started_s > 1.0
 
     assert most_elections(cluster, stall, enough=1) <= 1
@@ -175,19 +205,18 @@ def test_an_interpreter_that_stalls_costs_at_most_one_election(training: Cluster
 def test_a_leader_whose_disk_is_slow_hands_over(training: Cluster) -> None:
     cluster = training
     slow = cluster.leader_of(1)
-    others = [node for node in cluster.addresses if node != slow]
     faults = cluster.faults(slow)
-    faults.disk(slow_ms=2000)
-    cluster.wait_for(
-        lambda: status.leader_of([cluster.status(node) for node in others], 1), "another leader of the group"
-    )
+    faults.disk(slow_ms=2 * ELECTION_MS)
+    successor(cluster, slow, 1)
     until_more_steps(cluster)
     assert faults.state().slowed > 0
     faults.heal()
-    cluster.wait_for(
-        lambda: (seen := asked(cluster, slow)) is not None and not any(one.storage_stalled for one in seen.groups),
-        "its disk to be well again",
-    )
+    with resting(cluster):
+        cluster.wait_for(
+            lambda: (seen := asked(cluster, slow)) is not None and not any(one.storage_stalled for one in seen.groups),
+            "its disk to be well again",
+            poll_s=0.1,
+        )
 
 
 def test_a_full_disk_refuses_pushes_and_clears_by_itself(training: Cluster) -> None:

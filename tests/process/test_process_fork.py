@@ -8,6 +8,8 @@ import sys
 from pathlib import Path
 
 from paramserver.lab.cluster import Cluster
+from tests.process.small import SMALL
+from tests.process.training import PATIENT_S
 
 ROOT = Path(__file__).parents[2]
 ROUNDS, CHILDREN = 3, 2
@@ -21,7 +23,7 @@ def child(queue):
         queue.put(float(np.ones(1000).sum()))
     gc.collect()
 
-with paramserver.connect(sys.argv[1]) as client:
+with paramserver.connect(sys.argv[1], timeout={PATIENT_S}) as client:
     zeros = {{"w": np.zeros(100_000, np.float32)}}
     model = client.model("forks", zeros, optimizer=paramserver.sgd(0.1), rank=0, initial=zeros)
     fork = multiprocessing.get_context("fork")
@@ -33,11 +35,11 @@ with paramserver.connect(sys.argv[1]) as client:
         for one in children:
             one.start()
         for _ in range({CHILDREN} * 50):
-            queue.get(timeout=15)
+            queue.get(timeout={PATIENT_S})
         future.result()
         model.push_pull(zeros).result()
         for one in children:
-            one.join(15)
+            one.join({PATIENT_S})
             codes.append(one.exitcode)
     print(codes, model.step)
 """
@@ -47,8 +49,7 @@ def test_forked_children_do_their_work_and_the_client_goes_on(tmp_path: Path) ->
     script = tmp_path / "forks.py"
     script.write_text(SCRIPT)
     environment = {name: value for name, value in os.environ.items() if name != "GRPC_ENABLE_FORK_SUPPORT"}
-    with Cluster() as cluster:
-        cluster.start()
+    with Cluster(1, options=SMALL) as cluster:
         ran = subprocess.run(
             [sys.executable, str(script), cluster.endpoints],
             env={**environment, "PYTHONPATH": str(ROOT)},

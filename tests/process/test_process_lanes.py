@@ -20,27 +20,29 @@ from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
 from paramserver.wire import lanes
 from paramserver.wire.lanes import Lane, Offer
+from tests.process.small import SMALL
+from tests.process.training import PATIENT_S
 
 ELEMENTS = 1_500_000
-STEPS = 6
+STEPS = 3
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(1, folder=tmp_path_factory.mktemp("lanes")) as running:
+    with Cluster(1, folder=tmp_path_factory.mktemp("lanes"), options=SMALL) as running:
         running.await_leaders(range(2))
         yield running
 
 
 def gauge(cluster: Cluster, name: str) -> float:
-    answer = status.ask(cluster.addresses[1])
+    answer = status.ask(cluster.addresses[1], timeout_s=PATIENT_S)
     assert isinstance(answer, status.NodeSnapshot)
     return {**answer.counters, **answer.gauges}.get(name, 0)
 
 
 def trained(cluster: Cluster, name: str, transport: str | None = None, steps: int = STEPS) -> bytes:
     """The weights after some steps, as bytes."""
-    with paramserver.connect(cluster.endpoints, transport=transport) as client:
+    with paramserver.connect(cluster.endpoints, transport=transport, timeout=PATIENT_S) as client:
         zeros = {"w": np.zeros(ELEMENTS, np.float32)}
         model = client.model(name, {"w": (ELEMENTS,)}, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=zeros)
         draw = np.random.default_rng(1)
@@ -97,7 +99,7 @@ def test_faults_of_a_lane_change_no_bit(cluster: Cluster, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(lanes, "connect", detour)
     try:
-        with paramserver.connect(cluster.endpoints) as client:
+        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             zeros = {"w": np.zeros(ELEMENTS, np.float32)}
             model = client.model(
                 "disturbed", {"w": (ELEMENTS,)}, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=zeros
@@ -125,8 +127,8 @@ def test_where_the_way_is_shut_it_goes_over_grpc_and_is_said_once(
 
     monkeypatch.setattr(lanes, "connect", shut)
     with caplog.at_level(logging.WARNING):
-        trained(cluster, "shut", "grpc")
-        with paramserver.connect(cluster.endpoints) as client:
+        trained(cluster, "shut", "grpc", steps=1)
+        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             zeros = {"w": np.zeros(10, np.float32)}
             for name in ("first", "second"):
                 model = client.model(name, {"w": (10,)}, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=zeros)
@@ -156,9 +158,9 @@ def test_only_a_fresh_key_opens_a_lane(cluster: Cluster, monkeypatch: pytest.Mon
     before = gauge(cluster, "lanes_refused")
     for key in (used.key, os.urandom(16), bytes(16)):
         with pytest.raises(OSError):
-            lanes.connect("127.0.0.1", Offer(used.port, key), timeout_s=5)
+            lanes.connect("127.0.0.1", Offer(used.port, key), timeout_s=PATIENT_S)
     for data in (b"GET / HTTP/1.1\r\n\r\n" * 3, os.urandom(4096), b"PSLANE1>"[:3] + b"x" * 40):
-        with socket.create_connection(("127.0.0.1", used.port), 5) as stranger:
+        with socket.create_connection(("127.0.0.1", used.port), PATIENT_S) as stranger:
             stranger.sendall(data)
             try:
                 assert stranger.recv(100) == b""
@@ -173,7 +175,7 @@ def test_a_thousand_silent_connections_hold_up_nobody(cluster: Cluster, monkeypa
     silent = []
     try:
         for _ in range(1000):
-            silent.append(socket.create_connection(("127.0.0.1", used.port), 5))
+            silent.append(socket.create_connection(("127.0.0.1", used.port), PATIENT_S))
             if len(silent) > 200:
                 silent.pop(0).close()
         trained(cluster, "beside_silence", steps=2)

@@ -1,19 +1,25 @@
 """Leaders of several groups on real processes: spread over the nodes from the start, back on a node that was killed and
 came again, without being asked; `paramserver status` shows it (C6 planned-transfer)."""
 
+import contextlib
+import io
 import json
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from paramserver.admin import status
-from paramserver.lab.cluster import PARAMSERVER, Cluster, ServerOptions
+from paramserver.cli import entry
+from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.process.training import PATIENT_S
 
 NODES = 4
 SPREAD = {0: 1, 1: 1, 2: 2, 3: 3, 4: 4}
 """Group 0 and a data group a node, each led by the first of its voters."""
-QUICK = ServerOptions(flags=("--segment-bytes", str(1 << 20), "--prefer-after-ms", "300"))
+QUICK = ServerOptions(
+    flags=("--segment-bytes", str(1 << 20), "--prefer-after-ms", "300", "--election-timeout-ms", "3000")
+)
+"""Leaders go back soon, and do not leave for a disk that is slow for a moment."""
 
 
 def leaders(cluster: Cluster) -> dict[int, int]:
@@ -21,8 +27,9 @@ def leaders(cluster: Cluster) -> dict[int, int]:
 
 
 def shown(cluster: Cluster, *flags: str) -> str:
-    command = [*PARAMSERVER, "status", "--servers", cluster.endpoints, *flags]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    with contextlib.redirect_stdout(io.StringIO()) as said:
+        assert entry.run(["status", "--servers", cluster.endpoints, f"--timeout={PATIENT_S}", *flags]) == 0
+    return said.getvalue()
 
 
 def leader_rows(text: str) -> set[tuple[str, str]]:

@@ -13,6 +13,7 @@ from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster
 from paramserver.wire.spec import float32
 from tests.process.small import SMALL
+from tests.process.training import PATIENT_S
 
 ELEMENTS, SAVED_AT, STEPS, SLOWER_FROM = 20_000, 3, 7, 5
 SLOWER = 0.01
@@ -54,7 +55,7 @@ def test_a_checkpoint_goes_on_with_the_same_bits_wherever_it_is_loaded(
             code = entry.run(["model", *words, "--servers", servers])
             return code, "".join(capsys.readouterr())
 
-        with paramserver.connect(servers, timeout=30) as client:
+        with paramserver.connect(servers, timeout=PATIENT_S) as client:
             spec = paramserver.Spec(
                 {"w": (ELEMENTS,)}, optimizer=paramserver.momentum(0.1, 0.9), ranks=1, block_bytes=16384
             )
@@ -75,7 +76,7 @@ def test_a_checkpoint_goes_on_with_the_same_bits_wherever_it_is_loaded(
                     killed.append(cluster.leader_of(1) or 1)
                     cluster.kill(killed[0])
 
-            loaded = client.load(path, timeout=60, progress=progress)
+            loaded = client.load(path, timeout=PATIENT_S, progress=progress)
             assert killed
             assert (loaded.name, loaded.generation, loaded.step) == ("m", 2, SAVED_AT)
             with pytest.raises(

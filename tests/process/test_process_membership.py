@@ -11,16 +11,15 @@ import pytest
 
 from paramserver.admin.status import NodeSnapshot
 from paramserver.cli import entry
-from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster, ServerOptions
-from tests.process.small import SMALL
-from tests.process.training import RANKS, Training
+from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster
+from tests.process.training import AHEAD, CALM, PATIENT_S, Training
 
-STEPS = 250
+STEPS = 70
 GROUPS = range(4)
 
 
 def started(cluster: Cluster) -> Training:
-    training = Training(cluster, STEPS)
+    training = Training(cluster, STEPS, gated=True)
     training.until(3)
     return training
 
@@ -29,15 +28,20 @@ def do(cluster: Cluster, *words: str) -> str:
     """A command that ends well; what it said."""
     said = io.StringIO()
     with contextlib.redirect_stdout(said):
-        code = entry.run([*words, "--servers", cluster.running_endpoints])
+        code = entry.run([*words, f"--timeout={PATIENT_S}", "--servers", cluster.running_endpoints])
     assert code == 0, (words, said.getvalue())
     return said.getvalue()
 
 
 def homes(cluster: Cluster) -> dict[int, set[int]]:
-    """group -> nodes that hold a member of it."""
-    groups = json.loads(do(cluster, "group", "list", "--json").splitlines()[-1])["groups"]
-    return {group["group"]: {member["node"] for member in group["members"]} for group in groups}
+    """group -> nodes that hold a member of it, as its leader says: a follower may lag."""
+
+    def listed() -> dict[int, set[int]] | None:
+        groups = json.loads(do(cluster, "group", "list", "--json").splitlines()[-1])["groups"]
+        found = {group["group"]: {member["node"] for member in group["members"]} for group in groups}
+        return found if all(group["leader_node"] for group in groups) else None
+
+    return cluster.wait_for(listed, "a list in which each group has a leader", poll_s=0.1)
 
 
 def states(cluster: Cluster) -> dict[int, str]:
@@ -47,20 +51,18 @@ def states(cluster: Cluster) -> dict[int, str]:
 
 def hosted(cluster: Cluster, node: int) -> set[int]:
     """Groups with a replica there, a member or not."""
-    answer = cluster.status(node)
+    answer = cluster.status(node, timeout_s=PATIENT_S)
     assert isinstance(answer, NodeSnapshot), answer
     return {group.group for group in answer.groups}
 
 
 @pytest.mark.timeout(200)
 def test_dead_node_whose_disk_is_gone_is_replaced_during_training(tmp_path: Path) -> None:
-    patient = ServerOptions(flags=(*SMALL.flags, "--lease-ms", "60000"))
-    with Cluster(folder=tmp_path, options=patient) as cluster:
+    with Cluster(folder=tmp_path, options=CALM) as cluster:
         training = started(cluster)
         dead = cluster.leader_of(1)
         cluster.kill(dead)
-        training.until(training.completed() + RANKS + 1)  # without that node
-        cluster.workers[0].pause()  # there should be steps left for what follows
+        training.until(training.completed() + AHEAD + 1)  # without that node
         place = f"{dead}={cluster.join(dead)}"
 
         refused = cluster.command("node", "add", place)
@@ -70,8 +72,8 @@ def test_dead_node_whose_disk_is_gone_is_replaced_during_training(tmp_path: Path
         assert "needs 2; up: " in foreseen
         assert hosted(cluster, dead) == set()
 
-        cluster.workers[0].resume()
-        do(cluster, "node", "replace", str(dead), place)
+        with training.going():
+            do(cluster, "node", "replace", str(dead), place)
         assert training.completed() < STEPS, "it was over before the node was replaced"
         assert homes(cluster) == {group: {1, 2, 3} for group in GROUPS}
         assert hosted(cluster, dead) == set(GROUPS)
@@ -82,11 +84,12 @@ def test_dead_node_whose_disk_is_gone_is_replaced_during_training(tmp_path: Path
 
 @pytest.mark.timeout(200)
 def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) -> None:
-    with Cluster(folder=tmp_path, options=SMALL) as cluster:
+    with Cluster(folder=tmp_path, options=CALM) as cluster:
         leaving = cluster.leader_of(CATALOGUE_GROUP)
         do(cluster, "node", "add", f"4={cluster.join(4)}")
         training = started(cluster)
-        do(cluster, "node", "drain", str(leaving))
+        with training.going():
+            do(cluster, "node", "drain", str(leaving))
         assert training.completed() < STEPS, "it was over before the node was drained"
         assert all(leaving not in nodes and 4 in nodes for nodes in homes(cluster).values())
         cluster.wait_for(lambda: not hosted(cluster, leaving), f"the replicas on node {leaving} to be deleted")
@@ -94,6 +97,7 @@ def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) 
 
         do(cluster, "node", "remove", str(leaving))
         assert states(cluster)[leaving] == "removed"
+        cluster.wait_for(lambda: "this node was removed" in cluster.servers[leaving].output(), "it to be told")
         assert cluster.terminate(leaving) == 0
         cluster.servers[leaving].start()
         cluster.servers[leaving].wait(20)
@@ -104,19 +108,19 @@ def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) 
 
 @pytest.mark.timeout(200)
 def test_leadership_moves_by_command_and_before_a_stop_during_training(tmp_path: Path) -> None:
-    never = ServerOptions(flags=(*SMALL.flags, "--prefer-after-ms", "0"))
-    with Cluster(folder=tmp_path, options=never) as cluster:
+    with Cluster(folder=tmp_path, options=CALM) as cluster:
         training = started(cluster)
-        for target in (2, 3, 1):
-            do(cluster, "group", "transfer", "1", "--to", str(target))
-            assert cluster.leader_of(1) == target
-        do(cluster, "node", "drain", "2", "--leaders-only")
-        assert 2 not in cluster.await_leaders(GROUPS).values()
+        with training.going():
+            for target in (2, 3, 1):
+                do(cluster, "group", "transfer", "1", "--to", str(target))
+                assert cluster.leader_of(1) == target
+            do(cluster, "node", "drain", "2", "--leaders-only")
+            assert 2 not in cluster.await_leaders(GROUPS).values()
 
-        stopping = cluster.leader_of(1)
-        before = terms(cluster)
-        led = {group for group, leader in cluster.await_leaders(GROUPS).items() if leader == stopping}
-        assert cluster.terminate(stopping) == 0
+            stopping = cluster.leader_of(1)
+            before = terms(cluster)
+            led = {group for group, leader in cluster.await_leaders(GROUPS).items() if leader == stopping}
+            assert cluster.terminate(stopping) == 0
         assert training.completed() < STEPS, "it was over before the leader was stopped"
         cluster.await_leaders(GROUPS)
         after = terms(cluster)
@@ -126,5 +130,5 @@ def test_leadership_moves_by_command_and_before_a_stop_during_training(tmp_path:
 
 
 def terms(cluster: Cluster) -> dict[int, int]:
-    answers = [answer for answer in cluster.statuses() if isinstance(answer, NodeSnapshot)]
+    answers = [answer for answer in cluster.statuses(timeout_s=PATIENT_S) if isinstance(answer, NodeSnapshot)]
     return {group: max(state.term for node in answers if (state := node.group(group))) for group in GROUPS}

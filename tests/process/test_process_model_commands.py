@@ -13,6 +13,7 @@ import paramserver
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster
 from tests.process.small import SMALL
+from tests.process.training import PATIENT_S
 
 ZEROS = {"w": np.zeros(3, np.float32)}
 COMPOSED, DECOMPOSED = (unicodedata.normalize(form, "modèle é") for form in ("NFC", "NFD"))
@@ -41,7 +42,7 @@ def test_a_name_in_either_form_of_unicode_is_one_model(
     def listed() -> list[str]:
         return [one["name"] for one in json.loads(command("list", "--json")[1])["models"]]
 
-    with paramserver.connect(servers) as client:
+    with paramserver.connect(servers, timeout=PATIENT_S) as client:
         spec = {"tensors": ZEROS, "optimizer": paramserver.sgd(1.0), "initial": ZEROS}
         with client.model(first, rank=0, **spec) as model:
             model.push_pull({"w": np.ones(3, np.float32)}).result()
@@ -65,7 +66,7 @@ def test_a_name_in_either_form_of_unicode_is_one_model(
 
 
 def test_show_says_how_long_a_round_waits(servers: str, command: Callable[..., tuple[int, str]]) -> None:
-    with paramserver.connect(servers) as client:
+    with paramserver.connect(servers, timeout=PATIENT_S) as client:
         mode = paramserver.rounds(min_workers=2, grace=1.5)
         client.model("slow", ZEROS, optimizer=paramserver.sgd(1.0), mode=mode, initial=ZEROS).close()
     assert json.loads(command("show", "slow", "--json")[1])["grace_ms"] == 1500

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 import tarfile
 from collections.abc import Iterator, Mapping
@@ -16,22 +17,23 @@ from paramserver.lab.cluster import Cluster
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 from tests.process.small import SMALL
+from tests.process.training import PATIENT_S
 
 ROOT = Path(__file__).parents[2]
 ZEROS = {"w": np.zeros(1000, np.float32)}
 
 
 class Moving:
-    """A cluster whose servers are started one by one, each with a member list of its own."""
+    """A copy of a stopped cluster, whose servers are started one by one, each with a member list of its own."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
         self.cluster = cluster
         self.at = dict(cluster.addresses)
         self.running: dict[int, Child] = {}
         self._starts = 0
-        with self.client() as client:
-            client.model("kept", ZEROS, optimizer=paramserver.sgd(1.0), rank=0, initial=ZEROS).push_pull(ZEROS).result()
-        cluster.terminate_all()
+        self._folder = folder
+        for node in self.at:
+            shutil.copytree(cluster.data_folder(node), folder / str(node))
 
     def start(self, nodes: Mapping[int, Mapping[int, str]]) -> None:
         """Node -> its member list."""
@@ -41,12 +43,12 @@ class Moving:
             self._starts += 1
             listed = ",".join(f"{one}={address}" for one, address in members.items())
             command = [sys.executable, "-m", "paramserver", "server", "--node", str(node), "--members", listed]
-            command += ["--data-dir", str(self.cluster.data_folder(node)), *SMALL.flags]
+            command += ["--data-dir", str(self._folder / str(node)), *SMALL.flags]
             self.running[node] = self.cluster.start_child(f"start {self._starts}", command)
             self.at[node] = members[node]
 
     def client(self) -> paramserver.Client:
-        return paramserver.connect(list(self.at.values()), timeout=60)
+        return paramserver.connect(list(self.at.values()), timeout=PATIENT_S)
 
     def check(self) -> None:
         """The model is served, and all servers know where all are."""
@@ -67,12 +69,23 @@ class Moving:
             return {}
 
 
-@pytest.fixture
-def moving(tmp_path: Path) -> Iterator[Moving]:
-    with Cluster(folder=tmp_path, options=SMALL) as cluster:
-        cluster.start()
+@pytest.fixture(scope="module")
+def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Its folders hold a model, and its ports stay reserved."""
+    with Cluster(folder=tmp_path_factory.mktemp("stopped"), options=SMALL) as cluster:
         cluster.await_leaders(range(4))
-        yield Moving(cluster)
+        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
+            client.model("kept", ZEROS, optimizer=paramserver.sgd(1.0), rank=0, initial=ZEROS).push_pull(ZEROS).result()
+        cluster.terminate_all()
+        yield cluster
+
+
+@pytest.fixture
+def moving(stopped: Cluster, tmp_path: Path) -> Iterator[Moving]:
+    copy = Moving(stopped, tmp_path)
+    yield copy
+    for server in copy.running.values():
+        server.kill()
 
 
 @pytest.fixture
@@ -111,7 +124,7 @@ def test_a_folder_of_the_first_version_moves(tmp_path: Path, places: list[str]) 
     server = Child("moved", [*command, "--data-dir", str(tmp_path / "1"), *SMALL.flags], tmp_path / "log")
     server.start()
     try:
-        with paramserver.connect(places[0], timeout=100) as client:
+        with paramserver.connect(places[0], timeout=PATIENT_S) as client:
             weights = client.model("kept").pull(consistency=paramserver.LINEARIZABLE)
             np.testing.assert_array_equal(weights["w"], [-1, 0, 1, 2])
     finally:

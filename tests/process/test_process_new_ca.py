@@ -16,6 +16,7 @@ from paramserver.admin import certificates
 from paramserver.lab.cluster import Cluster
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags, shown_by
+from tests.process.training import PATIENT_S
 
 ONE = {"w": np.ones(10, np.float32)}
 
@@ -47,7 +48,7 @@ def test_the_ca_is_replaced_without_a_stop(tmp_path: Path) -> None:
                     lambda at=address, then=old: shown_by(at, client_files) != then, "the new certificate", poll_s=0.2
                 )
 
-        with paramserver.connect(cluster.endpoints, timeout=60) as client:
+        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             zeros = {"w": np.zeros(10, np.float32)}
             model = client.model("m", zeros, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=zeros)
 

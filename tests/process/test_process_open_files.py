@@ -11,6 +11,7 @@ import paramserver
 from paramserver.admin import status
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.process.training import PATIENT_S
 
 SPARE = 6
 OFTEN = ("--snapshot-log-bytes-min", "100000", "--snapshot-log-bytes-max", "1000000", "--segment-bytes", "1048576")
@@ -21,7 +22,10 @@ STEPS = 60
 
 def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_training() -> None:
     gradient = {"w": np.ones(ELEMENTS, np.float32)}
-    with Cluster(options=ServerOptions(flags=OFTEN)) as cluster, paramserver.connect(cluster.endpoints) as client:
+    with (
+        Cluster(options=ServerOptions(flags=OFTEN)) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
+    ):
         model = client.model(
             "m",
             {"w": (ELEMENTS,)},
@@ -38,11 +42,19 @@ def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_traini
                 few = usage.descriptors(pid) + SPARE
                 resource.prlimit(pid, resource.RLIMIT_NOFILE, (few, few))
                 host, port = address.rsplit(":", 1)
-                held += [socket.create_connection((host, int(port)), timeout=5) for _ in range(3 * SPARE)]
-            cluster.wait_for(lambda: len(told(cluster)) == 3, "all servers to say that they have no descriptor left")
+                held += [socket.create_connection((host, int(port)), timeout=PATIENT_S) for _ in range(3 * SPARE)]
+            alarmed: set[int] = set()
+
+            def all_have_told() -> bool:
+                """Not at one look: the alarm of one may be over before another answers."""
+                alarmed.update(node for node, alarm in told(cluster).items() if alarm)
+                return len(alarmed) == 3
+
+            cluster.wait_for(all_have_told, "all servers to say that they have no descriptor left", poll_s=0.1)
             while model.step < STEPS:
                 model.push(gradient).result()
-            cluster.wait_for(lambda: not told(cluster), "unused connections to be closed")
+            well = dict.fromkeys(cluster.servers, False)
+            cluster.wait_for(lambda: told(cluster) == well, "unused connections to be closed", 60, 0.5)
         finally:
             for one in held:
                 one.close()
@@ -54,6 +66,6 @@ def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_traini
             assert "Traceback" not in text
 
 
-def told(cluster: Cluster) -> list[str]:
-    answers = status.reached(cluster.statuses())
-    return [alarm for answer in answers for alarm in answer.alarms if "files and sockets open" in alarm]
+def told(cluster: Cluster) -> dict[int, bool]:
+    """Node that answers -> whether it has the alarm."""
+    return {one.node: "files and sockets open" in " ".join(one.alarms) for one in status.reached(cluster.statuses())}

@@ -27,7 +27,9 @@ environment: {}
 job:
   enabled: false
   workers: 2
-  command: [paramserver, worker, --steps, "500"]
+  # The command finds it in the variable STEPS.
+  steps: 500
+  command: [paramserver, worker, --steps, "$(STEPS)"]
   # A secret whose key `token` is a worker's access token. Empty: the cluster has none.
   accessToken: ""
   resources: {}

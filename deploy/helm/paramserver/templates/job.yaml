@@ -30,6 +30,7 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: {{- toYaml .Values.job.command | nindent 12 }}
           env:
+            - {name: STEPS, value: "{{ int .Values.job.steps }}"}
             - {name: PARAMSERVER_SERVERS, value: "{{ include "paramserver.servers" . }}"}
             - {name: PARAMSERVER_RANKS, value: "{{ .Values.job.workers }}"}
             - name: PARAMSERVER_RANK

@@ -1,0 +1,69 @@
+"""Keeps a program that trains from running ahead of its test, however fast the one is and however slow the other.
+
+    python step_gate.py FOLDER (-m MODULE | SCRIPT) ARGUMENT ...
+
+runs the program as it is, but each push waits until the test has allowed its step or round. To the servers that is a
+worker which computes for long: it keeps its lease. Must not know: what is trained.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import paramserver
+from paramserver.worker.link import Link
+
+POLL_S = 0.01
+
+
+class StepGate:
+    """Shut at first. `allowed`: how many steps the model may make."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = Path(tempfile.mkdtemp(prefix="gate-", dir=folder))
+        self.allowed = 0
+        self.allow(0)
+
+    def command(self, command: Sequence[str]) -> list[str]:
+        """That command line of Python, behind this gate."""
+        return [command[0], __file__, str(self._folder), *command[1:]]
+
+    def allow(self, steps: int) -> None:
+        self.allowed = max(self.allowed, steps)
+        (self._folder / "next").write_text(str(self.allowed))
+        (self._folder / "next").replace(self._folder / "allowed")
+
+    def arrived(self) -> int:
+        """How many processes have come as far as their first push, and so have a rank."""
+        return len(list(self._folder.glob("arrived-*")))
+
+
+def hold(folder: Path, kind: type, method: str, step_of: Callable[..., int]) -> None:
+    real = getattr(kind, method)
+
+    def held(*arguments: Any, **named: Any) -> Any:
+        (folder / f"arrived-{os.getpid()}").touch()
+        while step_of(*arguments, **named) >= int((folder / "allowed").read_text()):
+            time.sleep(POLL_S)
+        return real(*arguments, **named)
+
+    setattr(kind, method, held)
+
+
+def main(folder: Path, words: list[str]) -> None:
+    hold(folder, Link, "push_pull", lambda *_, step, **__: step)
+    hold(folder, paramserver.Model, "push_pull", lambda model, *_, **__: model.step)
+    hold(folder, paramserver.Model, "contribute", lambda model, *_, **__: model.round)
+    sys.argv = words[1:] if words[0] == "-m" else words
+    (runpy.run_module if words[0] == "-m" else runpy.run_path)(sys.argv[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), sys.argv[2:])
