@@ -26,8 +26,8 @@ from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.wire.identity import ClusterIdentity, Metadata
 
 ATTEMPT_TIMEOUT_S = 5.0
-LEARN_TIMEOUT_S = 1.0
-"""How long a server may take to say which cluster it belongs to."""
+LEARN_TIMEOUT_S = 5.0
+"""How long a server may take to say which cluster it belongs to: a new connection takes several round trips."""
 PAUSE_S = 0.1
 NODE_STATES = {
     pb.NODE_STATE_UNSPECIFIED: "active",
@@ -294,7 +294,7 @@ class Admin:
         if self._cluster:
             return
         try:
-            found = cluster_of(self.servers, timeout_s=min(self.timeout_s, LEARN_TIMEOUT_S))
+            found = cluster_of(self.servers, timeout_s=min(self.timeout_s / 2, LEARN_TIMEOUT_S))
         except Refusal as refusal:
             raise Refused(refusal.message, refusal.hint, code=refusal.code) from None
         if found is not None:

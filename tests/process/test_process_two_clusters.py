@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 
 import pytest
 
 import paramserver
 from paramserver.admin import status
+from paramserver.admin.requests import Admin, Refused
 from paramserver.lab.cluster import PARAMSERVER, Cluster
 from tests.process.small import SMALL
 
@@ -38,6 +40,19 @@ def test_servers_of_two_clusters_are_refused(clusters: dict[str, Cluster], words
     answers = status.reached(status.ask_all((first, second), timeout_s=60))
     assert {node.address: node.cluster[:12] for node in answers} == said
     assert len(set(said.values())) == 2
+
+
+def test_a_server_of_another_cluster_is_noticed_also_when_it_is_far_away(clusters: dict[str, Cluster]) -> None:
+    """A first answer takes several round trips."""
+    admin = Admin([clusters[A].addresses[1], clusters[B].addresses[1]], timeout_s=30)
+    answering = threading.Timer(1.5, clusters[B].resume, [1])
+    clusters[B].pause(1)
+    answering.start()
+    try:
+        with pytest.raises(Refused, match="clusters"):
+            admin._open_session()
+    finally:
+        answering.join()
 
 
 def test_a_server_of_another_cluster_is_not_added(clusters: dict[str, Cluster]) -> None:
