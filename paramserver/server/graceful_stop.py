@@ -21,9 +21,10 @@ HAND_OVER_S = 1.0
 
 
 async def hand_over(
-    groups: Mapping[GroupId, GroupHandle], connected: Set[NodeId], nodes: Mapping[NodeId, Node]
+    groups: Mapping[GroupId, GroupHandle], connected: Set[NodeId], nodes: Mapping[NodeId, Node], patience: float = 1.0
 ) -> None:
-    """`groups`: all that are here. `connected`: who can take over. `nodes`: as far as group 0 told of them."""
+    """`groups`: all that are here. `connected`: who can take over. `nodes`: as far as group 0 told of them.
+    `patience`: as `NodeConfig.patience`."""
     waiting: set[GroupId] = set()
     over = asyncio.Event()
     over.set()
@@ -53,7 +54,7 @@ async def hand_over(
             best = max(others, key=lambda voter: (fit(handle.nodes[voter]), core.match.get(voter, 0)))
             handle.transfer(best, lambda _, group=group: ended(group))  # type: ignore[misc]
     try:
-        async with asyncio.timeout(HAND_OVER_S):
+        async with asyncio.timeout(HAND_OVER_S * patience):
             await over.wait()
     except TimeoutError:
         log.warning("stopping while group%s %s still led here", "s" * (len(waiting) > 1), sorted(waiting))

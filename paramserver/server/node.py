@@ -315,7 +315,7 @@ class Node:
         log.info("stopping")
         supervisor.tell("STOPPING=1")
         self._state = "is stopping"
-        await hand_over(self._runtime.groups, self._transport.connected, self._groups.nodes)
+        await hand_over(self._runtime.groups, self._transport.connected, self._groups.nodes, self._config.patience)
         self._runtime.stop()
         for task in self._tasks:
             task.cancel()

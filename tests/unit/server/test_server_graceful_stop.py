@@ -1,0 +1,30 @@
+"""How long a node that stops waits for its leaderships to go."""
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from paramserver.consensus.core.interface import Role
+from paramserver.server.graceful_stop import hand_over
+from tests.unit import skipping
+
+TRANSFER_S = 1.5
+
+
+@pytest.mark.parametrize(("patience", "waited_s"), [(1, 1.0), (3, TRANSFER_S)])
+def test_over_long_links_a_hand_over_gets_more_time(patience: float, waited_s: float) -> None:
+    async def stop() -> None:
+        loop = asyncio.get_running_loop()
+        core = SimpleNamespace(role=Role.LEADER, configuration=SimpleNamespace(voters=(1, 2)), match={})
+        group: Any = SimpleNamespace(
+            replica=1,
+            nodes={1: 1, 2: 2},
+            status=lambda: SimpleNamespace(core=core),
+            transfer=lambda _, done: loop.call_later(TRANSFER_S, done, None),
+        )
+        await hand_over({1: group}, {2}, {}, patience)
+        assert loop.time() == pytest.approx(waited_s)
+
+    skipping.run(stop())
