@@ -208,7 +208,8 @@ def _inject(watch: _Watch, plan: Plan) -> tuple[Fault, ...]:
     watch.say(f"kill -9 of server {leader}, a leader: updates went through it")
     killed_s = cluster.kill(leader)
     watch.until_new_leader(group, leader)
-    watch.until_step(plan.restart_server)
+    # On a busy machine the kill may come late: some steps must still be made without that server.
+    watch.until_step(max(plan.restart_server, watch.steps_now() + 2))
     watch.say(f"server {leader} is started again")
     restarted_s = time.monotonic()
     cluster.start_server(leader, wait=False)
@@ -282,6 +283,10 @@ class _Watch:
     def step(self) -> int:
         """Steps completed by the slowest worker."""
         return min(rank.step + 1 for rank in self._ranks.values())
+
+    def steps_now(self) -> int:
+        self._look()
+        return self.step
 
     def until_step(self, step: int) -> None:
         while self.step < step:

@@ -63,7 +63,7 @@ def read_final(cluster: Cluster, model_name: str, version: int) -> FinalState:
         )
     except DeadlinePassed:
         pass  # the verdict shows it as lost or unequal
-    answers = cluster.statuses(blocks=True)
+    answers = cluster.statuses(blocks=True, timeout_s=SETTLE_TIMEOUT_S)
     model = find_model(answers, model_name)
     with paramserver.connect(cluster.endpoints) as client:
         placement_epoch = client.describe(model_name).placement_epoch

@@ -8,9 +8,9 @@ import pytest
 from paramserver.admin import status
 from paramserver.lab import records
 from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster
-from paramserver.lab.final import find_model
+from paramserver.lab.final import find_model, read_final
 from tests.process.small import SMALL
-from tests.process.training import AHEAD, PATIENT_S, Training, final_of_all
+from tests.process.training import AHEAD, PATIENT_S, Training
 
 STEPS = 24
 
@@ -23,7 +23,7 @@ def data_leader(cluster: Cluster, name: str) -> tuple[int, int]:
 
 
 def state_of(cluster: Cluster, name: str) -> dict[tuple[int, int], dict[int, tuple[int, str, bytes]]]:
-    final = final_of_all(cluster, name, STEPS)
+    final = read_final(cluster, name, STEPS)
     return {
         (key.group, key.block): {node: (copy.version, copy.digest, copy.weights) for node, copy in copies.items()}
         for key, copies in final.blocks.items()

@@ -5,10 +5,10 @@ from pathlib import Path
 from paramserver.lab import records
 from paramserver.lab.chaos import reference
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.final import find_model
+from paramserver.lab.final import find_model, read_final
 from paramserver.wire.checksum import digest
 from tests.process.small import SMALL
-from tests.process.training import MODEL, PATIENT_S, RANKS, SEED, Training, final_of_all
+from tests.process.training import MODEL, PATIENT_S, RANKS, SEED, Training
 
 STEPS = 16
 
@@ -39,7 +39,7 @@ def test_a_killed_leader_and_a_killed_worker_leave_the_bits_of_a_cnn_as_they_are
 def block_digests(cluster: Cluster) -> dict[int, tuple[str, ...]]:
     """Node -> digest of each block."""
     found: dict[int, dict[int, str]] = {}
-    for key, copies in final_of_all(cluster, MODEL, STEPS).blocks.items():
+    for key, copies in read_final(cluster, MODEL, STEPS).blocks.items():
         for node, copy in copies.items():
             found.setdefault(node, {})[key.block] = digest([copy.weights]).hex()
     return {node: tuple(one for _, one in sorted(blocks.items())) for node, blocks in found.items()}

@@ -10,6 +10,7 @@ import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster
+from paramserver.lab.final import read_final
 from paramserver.lab.simulation.reference import rounded
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
@@ -19,7 +20,7 @@ from paramserver.wire.gradient_codecs import encode, received
 from paramserver.wire.spec import GradientCodec
 from tests.process.raw_client import Client
 from tests.process.small import SMALL
-from tests.process.training import PATIENT_S, final_of_all
+from tests.process.training import PATIENT_S
 
 ELEMENTS, STEPS, KILL_AT, RATE = 40_000, 8, 4, np.float32(0.25)
 PUSH = (Codec.FP16, Codec.BF16)
@@ -78,7 +79,7 @@ def test_a_run_whose_leader_is_killed_has_the_bits_of_plain_numpy_on_every_repli
             total = rounded(PUSH[0], gradients[0]) + rounded(PUSH[1], gradients[1])
             kept = kept - RATE * (rounded(Codec.BF16, total) / np.float32(2))
         cluster.start_server(killed)
-        assert final_of_all(cluster, "m", STEPS).versions == {STEPS}  # any replica may answer what follows
+        assert read_final(cluster, "m", STEPS).versions == {STEPS}  # any replica may answer what follows
         reader = one.model("m")
         newest = reader.pull()
         assert (newest.version, newest.flat.tobytes()) == (STEPS, kept.tobytes())

@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from paramserver.lab import records
 from paramserver.lab.chaos import reference
 from paramserver.lab.cluster import Cluster, ServerOptions, WorkerOptions, WorkerProcess
-from paramserver.lab.final import FinalState, read_final
 from tests.process.small import SMALL
 from tests.process.step_gate import StepGate
 
@@ -34,16 +33,6 @@ def start_gated(cluster: Cluster, gate: StepGate, options: WorkerOptions) -> Non
     command = gate.command(cluster._worker_command(options))
     cluster.workers[options.rank] = WorkerProcess(options, command, cluster.folder, options.environment)
     cluster.workers[options.rank].start()
-
-
-def final_of_all(cluster: Cluster, model: str, version: int) -> FinalState:
-    """`read_final` leaves out a server that is slow to answer."""
-
-    def read() -> FinalState | None:
-        final = read_final(cluster, model, version)
-        return final if final.counters.keys() == cluster.servers.keys() else None
-
-    return cluster.wait_for(read, "all servers to answer")
 
 
 class Training:
