@@ -1,6 +1,7 @@
 """For all tests: what they start hears Ctrl-C, also where they run in the background; `--mutation NAME` puts one known
 bug back (see tests/mutations/README.md), `--rewrite-scenarios` writes golden texts anew."""
 
+import gc
 import signal
 import traceback
 from types import FrameType
@@ -37,6 +38,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     heed_interrupts()
+    gc.set_threshold(20_000)
     name = config.getoption("--mutation")
     if name is None:
         return
@@ -48,6 +50,11 @@ def pytest_configure(config: pytest.Config) -> None:
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
     mutation.install(patch)
+
+
+def pytest_collection_finish() -> None:
+    """Modules and thousands of tests stay to the end, so no search for garbage need walk through them."""
+    gc.freeze()
 
 
 def pytest_report_header(config: pytest.Config) -> str | None:

@@ -22,7 +22,8 @@ from paramserver.lab.processes import Child
 COMMITS_BETWEEN = 50
 """Of the probe, before the next kill or transfer."""
 WAIT_S = 30.0
-POLL_S = 0.002
+POLL_S = 0.02
+"""Each look reads the whole record, on the cores that the servers need. Times come from the record, not from looks."""
 
 
 class Watched:

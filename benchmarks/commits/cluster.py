@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 READY_TIMEOUT_S = 30.0
 POLL_S = 0.01
 ASLEEP_POLL_S = 0.5
-ASK_TIMEOUT_S = 1.0
+ASK_TIMEOUT_S = 10.0
 WARM_UP_S_MAX = 1.0
 
 

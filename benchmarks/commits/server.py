@@ -296,7 +296,10 @@ def main() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     keep_memory()
     collect_seldom()
-    config = NodeConfig(node=options.node, members=options.members, data_dir=options.data)
+    # As `paramserver server` takes them. Tests set them, because they share cores and disk with others.
+    told = {name: os.environ.get(f"PARAMSERVER_{name.upper()}") for name in ("segment_bytes", "election_timeout_ms")}
+    settings = {name: int(value) for name, value in told.items() if value}
+    config = NodeConfig(node=options.node, members=options.members, data_dir=options.data, **settings)
     problems = config.validate()
     if problems:
         raise SystemExit("; ".join(problems))

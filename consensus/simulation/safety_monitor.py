@@ -124,8 +124,10 @@ class SafetyMonitor:
         self._shown[key] = (replica, change_key)
         shown: tuple[object, ...] = before[1] if before is not None else ()
         status = replica.status()
+        if group not in self._checkers:
+            self._checkers[group] = SafetyChecker(group)
         try:
-            self._checkers.setdefault(group, SafetyChecker(group)).check((replica,))
+            self._checkers[group].check((replica,))
         except InvariantViolated as error:
             raise Violated(str(error)) from error
         if status.configuration is not None:

@@ -1,6 +1,7 @@
 """A failing seed becomes a smaller case that fails alike, and the command shows it."""
 
 import json
+from functools import cache
 
 import pytest
 
@@ -18,6 +19,7 @@ def forget_hard_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Durability, "hard_state_due", lambda self: False)
 
 
+@cache
 def failing_seed() -> int:
     """One in which safety is broken. (Reads that wait for a durable term for ever break progress first elsewhere.)"""
     return next(seed for seed in range(40) if run_case(draw_case(seed)).failure.startswith("Violated: group"))

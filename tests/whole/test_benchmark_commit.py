@@ -12,6 +12,13 @@ from benchmarks.commits.cluster import Servers, load
 from benchmarks.commits.report import MIB
 
 
+@pytest.fixture(autouse=True)
+def steady_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A load ends when its leader changes, which a busy machine must not bring about."""
+    monkeypatch.setenv("PARAMSERVER_ELECTION_TIMEOUT_MS", "3000")
+    monkeypatch.setattr(commit, "QUIET_S", 0.5)
+
+
 def test_its_quick_slice_measures_commits_kills_transfers_and_idle_groups_and_judges_every_target(
     tmp_path: Path,
 ) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Self, TypeAlias
 
 import numpy as np
@@ -65,6 +66,12 @@ def tree_sum(parts: Sequence[Array | None]) -> Array | None:
     return left + right
 
 
+@lru_cache(maxsize=64)
+def _percentages(seed: tuple[int, ...], count: int) -> tuple[int, ...]:
+    """Kept, because each block asks for them and a generator is slow to make."""
+    return tuple(np.random.default_rng(seed).integers(0, 100, count).tolist())
+
+
 class Training:
     def __init__(self, seed: int, spec: ModelSpec, codecs: Codecs | None = None) -> None:
         """`codecs`: FP32 for all where they are left out."""
@@ -116,7 +123,7 @@ class Training:
 
     def kind(self, rank: int, step: int, block: int) -> PushKind:
         """Now and then a rank skips a step, or leaves a block out."""
-        draw = np.random.default_rng((self._seed, 7, rank, step)).integers(0, 100, 1 + self.layout.blocks)
+        draw = _percentages((self._seed, 7, rank, step), 1 + self.layout.blocks)
         if draw[0] < 2:
             return PushKind.SKIP
         return PushKind.EMPTY if draw[1 + block] < 10 else PushKind.GRADIENT
