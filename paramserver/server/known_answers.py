@@ -11,6 +11,8 @@ ArithmeticError (built in)
 
 from __future__ import annotations
 
+from functools import cache
+
 import numpy as np
 
 from paramserver.wire.checksum import digest
@@ -113,6 +115,12 @@ def _run(optimizer: OptimizerSpec) -> list[bytes]:
 
 
 def _numbers(seed: int) -> Flat:
+    """A copy to compute with. A start asks for the same few more than a hundred times."""
+    return _drawn(seed).copy()
+
+
+@cache
+def _drawn(seed: int) -> Flat:
     """Floats of every size from a fixed integer sequence: no library's generator, which may change."""
     state = np.arange(_ELEMENTS, dtype=np.uint64) + np.uint64(seed * 0x9E3779B97F4A7C15 % 2**64)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
