@@ -303,7 +303,7 @@ class _Watch:
 
     def data_leader(self) -> tuple[int, int]:
         """The first group that has blocks of the model, and its leader."""
-        model = find_model(self.cluster.statuses(), MODEL_NAME)
+        model = find_model(self.cluster.statuses(timeout_s=self._options.timeout_s), MODEL_NAME)
         group = min(shard.group for shard in model.shards if shard.group != CATALOGUE_GROUP and shard.blocks)
         return group, self.cluster.leader_of(group)
 

@@ -103,6 +103,8 @@ class _Worker:
     last: Mapping[str, Any] = field(default_factory=dict)
     """What it said last of a round."""
     gone: str = ""
+    counted: bool = False
+    """Whether a round has had its contribution."""
 
 
 def run_rounds_demo(options: RoundsOptions, reporter: Reporter) -> RoundsOutcome:
@@ -135,7 +137,7 @@ class _Run:
     def run(self) -> RoundsOutcome:
         for _ in range(2):
             self._start()
-        self._until(lambda: all(one.last for one in self._workers.values()), "the first rounds")
+        self._until(lambda: all(one.counted for one in self._workers.values()), "the first rounds")
         self._say(f"both train, and exchange what changed only every {LOCAL_STEPS} steps")
         self._some_rounds()
         self._comes()
@@ -160,7 +162,7 @@ class _Run:
     def _comes(self) -> None:
         worker = self._start()
         self._say(f"worker {worker.number} is started, as if a machine had become free")
-        self._until(lambda: bool(worker.last), f"worker {worker.number} to take part")
+        self._until(lambda: worker.counted, f"worker {worker.number} to take part")
         self._happens("worker_comes", worker.number)
         self._say(f"worker {worker.number} takes part")
         self._some_rounds()
@@ -208,6 +210,7 @@ class _Run:
         self._reporter.event(f"round {self._round}: {text}")
 
     def _some_rounds(self) -> None:
+        self._look()
         until = self._round + self._options.between
         self._until(lambda: self._round >= until, f"round {until}")
 
@@ -226,6 +229,7 @@ class _Run:
             for line in worker.lines.read().splitlines():
                 if line.startswith(b'{"event": "round"'):
                     worker.last = json.loads(line)
+                    worker.counted |= worker.last["counted"]
                     ended_s = self._ended.get(worker.last["round"], worker.last["time"])
                     self._ended[worker.last["round"]] = min(ended_s, worker.last["time"])
             if not worker.gone and not worker.process.running:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -150,11 +151,24 @@ class Load:
 
     def await_steps(self, count: int, since_s: float, timeout_s: float) -> bool:
         """Until every rank has completed so many steps since then; False when that took too long. Raises as `check`."""
+        return self._await(lambda: all(one.seen.count(since_s) >= count for one in self.ranks), timeout_s)
+
+    def await_reads(self, since_s: float, timeout_s: float) -> bool:
+        """The same, until the reader has read and has looked at the digits' bits."""
+        return self._await(
+            lambda: (
+                any(read.ended_s >= since_s for read in reversed(self.seen.reads))
+                and any(look.time_s >= since_s for look in reversed(self.seen.digests))
+            ),
+            timeout_s,
+        )
+
+    def _await(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         patience = Patience(timeout_s)
         while True:
             self.check()
             self.look()
-            if all(one.seen.count(since_s) >= count for one in self.ranks):
+            if condition():
                 return True
             if patience.over:
                 return False

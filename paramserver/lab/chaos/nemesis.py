@@ -207,6 +207,7 @@ class _Nemesis:
         """Load after it, which is the load before the next."""
         time.sleep(max(0.0, one.healed_s + rest_s - time.monotonic()))
         self._load.await_steps(self._plan.margin, one.healed_s, self._plan.hang_s)
+        self._load.await_reads(one.start_s, self._plan.hang_s)
 
     def _end(self) -> None:
         """No more load: every replica must come to the same, and hold what was acknowledged."""

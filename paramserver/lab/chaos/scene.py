@@ -79,7 +79,8 @@ class Scene:
 
     def groups(self) -> tuple[int, ...]:
         """Those that hold parts of the digits."""
-        model = find_model(self.answers(), DIGITS)
+        nodes = self.cluster.wait_for(lambda: status.reached(self.answers()) or None, "a server to answer")
+        model = find_model(tuple(nodes), DIGITS)
         return tuple(sorted({shard.group for shard in model.shards if shard.blocks}))
 
     def leader(self, draw: Draw) -> tuple[int, int]:
