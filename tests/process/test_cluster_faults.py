@@ -65,8 +65,7 @@ VICTIMS: dict[str, Callable[[Cluster, str], int]] = {
 def test_kill_and_restart(cluster: Cluster, training: Training, victim: str) -> None:
     training.until(STEPS // 4)
     node = VICTIMS[victim](cluster, training.model)
-    cluster.kill(node)
-    training.until(STEPS // 2)  # goes on without it
+    training.lose(node)
     with training.going():
         cluster.start_server(node)
     training.finish()

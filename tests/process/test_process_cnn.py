@@ -17,11 +17,10 @@ def test_a_killed_leader_and_a_killed_worker_leave_the_bits_of_a_cnn_as_they_are
     """Batches, augmentation and convolutions are repeated exactly by the worker that comes back (S7 restarted-rank)."""
     with Cluster(folder=tmp_path, options=SMALL) as cluster:
         training = Training(cluster, STEPS, network="cnn", gated=True)
-        training.until(3)
+        training.until(1)
         model = find_model(cluster.statuses(timeout_s=PATIENT_S), MODEL)
         killed = cluster.leader_of(min(shard.group for shard in model.shards if shard.blocks))
-        cluster.kill(killed)
-        training.until(9)
+        training.lose(killed)
         cluster.workers[1].kill()
         cluster.workers[1].start()
         training.release()

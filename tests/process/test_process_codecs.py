@@ -139,9 +139,10 @@ def test_codecs_with_error_feedback_send_the_same_bytes_to_the_next_leader(clust
         left_out, kept = [zeros, zeros], zeros
         for step in range(STEPS):
             gradients = [gradient(rank, step, kept) for rank in range(2)]
-            futures = [rank.push_pull({"w": made}) for rank, made in zip(ranks, gradients, strict=True)]
-            if step == KILL_AT:
-                cluster.kill(cluster.leader_of(1))
+            futures = [ranks[0].push_pull({"w": gradients[0]})]
+            if step == KILL_AT:  # before the other rank pushes, so that the step cannot be over
+                cluster.kill(cluster.leader_of(ranks[0].groups[0]))
+            futures.append(ranks[1].push_pull({"w": gradients[1]}))
             weights = [future.result() for future in futures]
             wanted = [made + missing for made, missing in zip(gradients, left_out, strict=True)]
             sent = [

@@ -20,13 +20,13 @@ from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgu
 from paramserver.lab.cluster import Cluster
 from paramserver.wire.versions import PARTS
 from paramserver.worker.push.engine import Engine
-from tests.process.small import SMALL
+from tests.process.training import CALM
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(1, folder=tmp_path_factory.mktemp("parts"), options=SMALL) as running:
-        running.await_leaders(range(2))
+    with Cluster(folder=tmp_path_factory.mktemp("parts"), options=CALM) as running:
+        running.await_leaders(range(4))
         yield running
 
 

@@ -73,14 +73,11 @@ class Training:
         self._gate.allow(step + AHEAD)
         self._cluster.wait_for(lambda: self.completed() >= step, f"step {step}", RUN_TIMEOUT_S)
 
-    @contextmanager
-    def held(self) -> Iterator[None]:
-        """One rank stands still, and the others wait for it: steps are left for what follows."""
-        self._cluster.workers[0].pause()
-        try:
-            yield
-        finally:
-            self._cluster.workers[0].resume()
+    def lose(self, node: int) -> None:
+        """Kill that server while steps are under way, and make one more without it."""
+        self.until(self._gate.allowed + 1)
+        self._cluster.kill(node)
+        self.until(self._gate.allowed + 1)
 
     @contextmanager
     def going(self) -> Iterator[None]:

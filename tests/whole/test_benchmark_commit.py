@@ -8,8 +8,9 @@ import pytest
 from benchmarks import commit
 from benchmarks.commits import peer_etcd, report, wire
 from benchmarks.commits.client import Window
-from benchmarks.commits.cluster import Servers, load
+from benchmarks.commits.cluster import Servers
 from benchmarks.commits.report import MIB
+from paramserver.lab.cluster import wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -57,12 +58,11 @@ def test_a_measurement_waits_for_its_first_answer() -> None:
 def test_all_nodes_apply_what_was_acknowledged(tmp_path: Path) -> None:
     with Servers(tmp_path, groups=2) as servers:
         servers.await_leaders(2)
-        leader = servers.leader()
-        found = load("stream", servers.addresses[leader], size=100, inflight=8, seconds=0.3)
+        found = commit.measured(servers, "stream", 100, 8, 0.3)
         servers.await_equal()
-        counts = {node: servers.count(node) for node in servers.nodes}
-        assert len(set(counts.values())) == 1
-        assert counts[leader] >= found["operations"] > 0
+        assert min(map(servers.count, servers.nodes)) >= found["operations"] > 0
+        # What was under way when the client ended may be committed later.
+        wait_for(lambda: len(set(map(servers.count, servers.nodes))) == 1, "equal counts", 30)
 
 
 def test_targets_are_judged_by_ratio_and_by_figure() -> None:

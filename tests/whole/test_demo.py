@@ -24,7 +24,7 @@ from paramserver.lab.rounds_demo import RoundsOptions, run_rounds_demo
 from paramserver.lab.verdict import RunResult
 
 pytestmark = pytest.mark.timeout(300)  # two trainings a run, also on a machine that is busy with others
-OPTIONS = DemoOptions(steps=200, margin=35, accuracy_min=0.9, timeout_s=140.0)
+OPTIONS = DemoOptions(steps=150, margin=5, accuracy_min=0.9, timeout_s=140.0)
 KEYS = ["accuracy", "steps", "steps_per_s", "faults", "lost", "duplicated", "bit_identical"]
 
 

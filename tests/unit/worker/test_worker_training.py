@@ -177,7 +177,7 @@ def test_a_failover_costs_milliseconds_not_a_poll(client_time: Clock) -> None:
             for group in [one for one, (node, _) in cluster.leaders.items() if node == leader]:
                 cluster.elect(group, leader % 3 + 1)
             future.result()
-            at_once += client_time() - began_s < 0.05
+            at_once += client_time() - began_s < 0.001
             cluster.restart(leader)
         assert at_once > 3
         assert applied_once(cluster, 6)
