@@ -167,8 +167,9 @@ def test_a_failover_costs_milliseconds_not_a_poll(client_time: Clock) -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
-        at_once = 0
         for step in range(6):
+            # A node that has just restarted can announce itself only once the client listens to it again.
+            until(lambda: {node for node, _ in cluster.watchers} == set(cluster.addresses))
             leader = cluster.leaders[1][0]
             cluster.kill(leader)
             future = model.push_pull(gradients(step))
@@ -177,9 +178,8 @@ def test_a_failover_costs_milliseconds_not_a_poll(client_time: Clock) -> None:
             for group in [one for one, (node, _) in cluster.leaders.items() if node == leader]:
                 cluster.elect(group, leader % 3 + 1)
             future.result()
-            at_once += client_time() - began_s < 0.001
+            assert client_time() == began_s
             cluster.restart(leader)
-        assert at_once > 3
         assert applied_once(cluster, 6)
 
 
