@@ -66,7 +66,7 @@ def test_a_node_that_fell_behind_catches_up_by_snapshot(tmp_path: Path) -> None:
             await until(lambda: all(_compacted(node) for node in cluster.nodes.values()))
             started = await cluster.start(away)
             await until(lambda: cluster.agree(61))
-            assert started.listener.of("restored")
+            await until(lambda: started.listener.of("restored"))  # The loop hears of it after the state has changed.
             await cluster.propose(b"on")
             await until(lambda: cluster.agree(62))
 

@@ -102,7 +102,8 @@ class Front(grpc.GenericRpcHandler):
                 pass
 
         threading.Thread(target=take, daemon=True).start()
-        context.add_callback(lambda: answers.put(None))
+        if not context.add_callback(lambda: answers.put(None)):
+            return  # The call has ended already, so nothing would end the wait below.
         while (item := answers.get()) is not None:
             if isinstance(item, Refusal):
                 _abort(context, item)
@@ -115,7 +116,8 @@ class Front(grpc.GenericRpcHandler):
     def _watch(self, request: Any, context: grpc.ServicerContext) -> Iterator[Any]:
         news: queue.Queue[Any] = queue.Queue()
         self._guard(context, self._cluster.watch, self.address, news.put)
-        context.add_callback(lambda: news.put(None))
+        if not context.add_callback(lambda: news.put(None)):
+            return  # The call has ended already, so nothing would end the wait below.
         while (item := news.get()) is not None:
             if isinstance(item, Refusal):
                 _abort(context, item)
