@@ -100,7 +100,7 @@ def test_an_order_that_comes_late_does_not_leave_a_group_with_too_few() -> None:
     assert {one.voters for one in cluster.roster.relevant(1)} == {(1, 2, 3)}
 
 
-RARE = {"read_rides_on_an_old_round": 90}
+RARE = {"read_rides_on_an_old_round": 103, "one_majority_of_a_joint_configuration": 8}
 """What takes more seeds than there is time for: the seed to begin with."""
 
 

@@ -54,7 +54,7 @@ def test_a_stopped_machine_is_filled_again_before_it_counts(forgetful: list[int]
 
 def test_one_that_does_not_know_it_forgot_breaks_promises(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("paramserver.consensus.storage.clean_shutdown.possible_loss", lambda filesystem, folder: "")
-    assert any(not run(seed, leaders_stop()).ok for seed in range(20, 40))
+    assert any(not run(seed, leaders_stop()).ok for seed in range(39, 100))
 
 
 @pytest.mark.parametrize("seed", [seed for seed in range(60) if draw_replicated(seed)])

@@ -21,8 +21,10 @@ def forget_hard_state(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @cache
 def failing_seed() -> int:
-    """One in which safety is broken. (Reads that wait for a durable term for ever break progress first elsewhere.)"""
-    return next(seed for seed in range(40) if run_case(draw_case(seed)).failure.startswith("Violated: group"))
+    """One with many faults on few nodes, in which safety is broken. (Reads that wait for a durable term for ever break
+    progress first elsewhere.)"""
+    seeds = (seed for seed in range(100) if (case := draw_case(seed)).nodes == 3 and len(case.plan) > 10)
+    return next(seed for seed in seeds if run_case(draw_case(seed)).failure.startswith("Violated: group"))
 
 
 def test_a_failing_case_shrinks_and_replays(monkeypatch: pytest.MonkeyPatch) -> None:
