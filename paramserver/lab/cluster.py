@@ -37,6 +37,7 @@ T = TypeVar("T")
 READY_TIMEOUT_S = 60.0
 WAIT_TIMEOUT_S = 30.0
 POLL_S = 0.01
+SLOW_POLL_S = 0.1
 CATALOGUE_GROUP = 0
 WAITING = "waiting to be admitted"
 """What a server prints that was started with --join, until it is admitted."""
@@ -399,12 +400,13 @@ PARAMSERVER = (sys.executable, "-m", "paramserver")
 
 def wait_for(condition: Callable[[], T | None], what: str, timeout_s: float, poll_s: float = POLL_S) -> T:
     """Call `condition` until it returns a value that is neither None nor False. Raises DeadlinePassed, which names
-    `what`."""
+    `what`. A slow condition is called less often, because asking servers takes CPU time from what is awaited."""
     patience = Patience(timeout_s)
     while True:
+        asked_s = time.monotonic()
         value = condition()
         if value is not None and value is not False:
             return value
         if patience.over:
             raise DeadlinePassed(f"waited {timeout_s:g} s for {what}", "the logs of the servers say more")
-        time.sleep(poll_s)
+        time.sleep(max(poll_s, min(5 * (time.monotonic() - asked_s), SLOW_POLL_S)))
