@@ -45,7 +45,7 @@ def test_a_plan_is_checked_before_anything_is_started(capsys: pytest.CaptureFixt
 
 
 def test_what_cannot_be_run_at_all_is_refused_with_the_reason(capsys: pytest.CaptureFixture[str]) -> None:
-    assert "rolling_upgrade can't be run: there is no tagged version" in refused(
+    assert "rolling_upgrade can't be run: it takes a second, earlier release" in refused(
         capsys, "run", "--kinds", "rolling_upgrade"
     )[0]  # fmt: skip
 

@@ -39,7 +39,7 @@ def test_a_kind_that_cannot_be_run_is_refused_with_the_reason() -> None:
     absent = [kind for kind in all_kinds().values() if kind.why_not]
     assert [kind.name for kind in absent] == ["rolling_upgrade"]
     for kind in absent:
-        with pytest.raises(LabError, match=f"{kind.name} cannot be run: there is no tagged version"):
+        with pytest.raises(LabError, match=f"{kind.name} cannot be run: it takes a second, earlier release"):
             next(kind.inject(None, None))  # type: ignore[arg-type]
 
 
@@ -130,7 +130,7 @@ def test_what_needs_more_of_a_cluster_gets_one_of_its_own() -> None:
 def test_what_cannot_be_run_is_left_out_and_said() -> None:
     plan = narrowed(SUITES["quick"], ["rolling_upgrade", "kill_leader"], None)
     assert [one.kind.name for stage in drawn(plan, 1) for one in stage.faults] == ["kill_leader"]
-    assert "no tagged version" in skipped(plan)["rolling_upgrade"]
+    assert "earlier release" in skipped(plan)["rolling_upgrade"]
 
 
 def test_only_kinds_there_are_can_be_chosen() -> None:

@@ -112,5 +112,5 @@ def rolling_restart(scene: Scene, _draw: Draw) -> Injection:
 absent(
     "rolling_upgrade",
     rows=(33,),
-    why_not="there is no tagged version whose formats a later one has to read; it waits for the first",
+    why_not="it takes a second, earlier release; tests/process/test_process_upgrade.py has one",
 )
