@@ -69,6 +69,8 @@ def run(broken: Broken, *, mutated: bool = True) -> ChaosResult:
         rest_s=(0.2, 0.3),
         baseline_s=0.2,
         hang_s=4.0,
+        digits_ranks=1,
+        digits_pace_ms=200.0,
         counting_pace_ms=10.0,
         node_reads_pace_ms=30.0,
         faults=(Entry(kind=broken.kind, ranges={"hold_s": (1.5, 1.5)}),),

@@ -17,6 +17,8 @@ from paramserver.lab.chaos.suites import SLICE
 from paramserver.lab.processes import tied
 
 PLAN = {"version": 1, "margin": 3, "rest_s": [0.3, 0.5], "baseline_s": 1.0, "hang_s": 60.0}
+SLOWLY = {"digits_pace_ms": 200, "counting_pace_ms": 300, "reads_pace_ms": 400, "node_reads_pace_ms": 1000}
+"""For a run that mostly waits for leases to end: at full speed its load would take both cores from other tests."""
 COMMAND = (sys.executable, "-m", "paramserver", "chaos", "run", "--suite", "slice")
 
 
@@ -68,7 +70,7 @@ def test_the_slice_loses_doubles_and_hangs_nothing(tmp_path: Path) -> None:
 def test_workers_of_an_elastic_model_die_for_good_and_come(tmp_path: Path) -> None:
     kinds = ("kill_worker_for_good", "join_worker")
     plan = tmp_path / "plan.json"
-    plan.write_text(json.dumps({**PLAN, "faults": [{"kind": kind} for kind in kinds]}))
+    plan.write_text(json.dumps({**PLAN, **SLOWLY, "faults": [{"kind": kind} for kind in kinds]}))
     command = (sys.executable, "-m", "paramserver", "chaos", "run", "--plan", str(plan), "--seed", "1", "--json")
     done = subprocess.run(tied(command), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-3000:]

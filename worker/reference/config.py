@@ -47,6 +47,8 @@ class TrainConfig:
     """With `elastic`: no step is made with fewer."""
     steps: int = 400
     """The run ends when the model is at this version."""
+    pace_ms: float = 0.0
+    """A wait before each step, as if the network were larger."""
     batch: int = 64
     """Images a rank and step."""
     optimizer: OptimizerSpec = field(default_factory=lambda: parse_optimizer("adam"))
@@ -92,6 +94,7 @@ class TrainConfig:
             problems.append(str(error))
         for name, low, high in (
             ("steps", 1, 10**9),
+            ("pace_ms", 0, 60_000),
             ("batch", 1, 65_536),
             ("classes", 2, 256),
             ("evaluate_every", 1, 10**9),

@@ -182,6 +182,8 @@ class _Run:
                 for _ in range(made, step):
                     ahead.get(made)  # steps that were made without this worker
                     made += 1
+                if config.pace_ms:
+                    time.sleep(config.pace_ms / 1000)
                 loss, future = self._push(link, ahead.get(step), step)
                 made += 1
                 _Patience(self, step).future(model, future)

@@ -98,7 +98,7 @@ class Load:
         return self.cluster.start_worker(
             WorkerOptions(
                 rank=rank, ranks=self.plan.digits_ranks, steps=STEPS_FOR_EVER, model_name=DIGITS, seed=self.seed,
-                device="numpy",
+                device="numpy", flags=(f"--pace-ms={self.plan.digits_pace_ms}",),
             )
         )  # fmt: skip
 

@@ -24,8 +24,8 @@ class Entry:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """`baseline_s`: load at the beginning of each stage, before the first fault. `digits_ranks`: workers of the digits.
-    Paces in ms: of counting, of reads, of reads at each node. `links`: network faults' proxies in every stage (None:
-    where they are needed)."""
+    Paces in ms: of the digits, of counting, of reads, of reads at each node. `links`: network faults' proxies in every
+    stage (None: where they are needed)."""
 
     name: str = "plan"
     nodes: int = 3
@@ -33,6 +33,7 @@ class Plan:
     rest_s: Range = (0.6, 1.2)
     baseline_s: float = 3.0
     digits_ranks: int = 2
+    digits_pace_ms: float = 0.0
     counting_pace_ms: float = 100.0
     reads_pace_ms: float = 100.0
     node_reads_pace_ms: float = 250.0

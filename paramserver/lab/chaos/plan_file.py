@@ -174,6 +174,7 @@ _FIELDS: Mapping[str, Any] = {
     "rest_s": _Between(0.0, SECONDS_MAX),
     "baseline_s": _Number(0.0, SECONDS_MAX),
     "digits_ranks": _Whole(1, 8),
+    "digits_pace_ms": _Number(0.0, 10_000.0),
     "counting_pace_ms": _Number(0.0, 10_000.0),
     "reads_pace_ms": _Number(1.0, 10_000.0),
     "node_reads_pace_ms": _Number(1.0, 10_000.0),

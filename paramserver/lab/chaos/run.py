@@ -195,7 +195,7 @@ def _loads(plan: Plan) -> dict[str, dict[str, object]]:
     return {
         DIGITS: {
             "ranks": plan.digits_ranks, "mode": "BSP", "model": "64-128-64-10 perceptron on handwritten digits, adam",
-            "pace_ms": 0.0, "checked": "bits of every block at every look, against plain NumPy",
+            "pace_ms": plan.digits_pace_ms, "checked": "bits of every block at every look, against plain NumPy",
         },
         COUNTING: {
             "ranks": counting.RANKS, "mode": "BSP", "blocks": counting.BLOCKS, "block_bytes": counting.BLOCK_BYTES,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import threading
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -52,6 +53,15 @@ def config(folder: Path, **options: Any) -> TrainConfig:
 
 def of(kind: type, events: list[Event]) -> list[Any]:
     return [event for event in events if isinstance(event, kind)]
+
+
+def test_a_pace_is_a_wait_before_each_step(
+    cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits: list[float] = []
+    monkeypatch.setattr(loop, "time", SimpleNamespace(monotonic=time.monotonic, sleep=waits.append))
+    assert train(config(tmp_path, steps=3, pace_ms=250)).step == 3
+    assert waits == [0.25] * 3
 
 
 def test_two_ranks_learn_and_end_with_the_same_bits(cluster: FakeCluster, tmp_path: Path) -> None:

@@ -34,6 +34,7 @@ class Comer:
         record = cluster.folder / f"{self.name.replace(' ', '-')}.record"
         command = [*PARAMSERVER, "worker", "--servers", cluster.running_endpoints, "--elastic", "--model-name", MODEL]
         command += ["--steps", str(STEPS_FOR_EVER), "--device", "numpy", "--record", str(record)]
+        command += ["--pace-ms", str(scene.load.plan.digits_pace_ms)]
         self.process: Child = cluster.start_child(self.name, command, ONE_THREAD)
         self._scene, self._tail = scene, Tail(record)
 
