@@ -62,6 +62,7 @@ class PullLane:
 
     def _end(self, problem: Exception | None) -> None:
         self._over, self._problem = True, problem
+        self.close()
         self._written.set()
         self._told(self)
 

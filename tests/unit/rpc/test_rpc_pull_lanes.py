@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -54,6 +55,21 @@ def test_a_lane_that_breaks_has_another_replica_asked() -> None:
         assert refused.value.reason is Reason.NOT_READY
 
     asyncio.run(story())
+
+
+def test_an_idle_lane_that_the_client_closes_leaves_no_thread() -> None:
+    async def story() -> list[threading.Thread]:
+        before = set(threading.enumerate())
+        client, _, ended = await lane_of()
+        started = [one for one in set(threading.enumerate()) - before if one.name.startswith("lane ")]
+        client.close()
+        await ended.wait()
+        return started
+
+    threads = asyncio.run(story())
+    for thread in threads:
+        thread.join(20)
+    assert [thread.is_alive() for thread in threads] == [False, False]
 
 
 class Client:
