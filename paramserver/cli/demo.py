@@ -43,6 +43,8 @@ FLAGS = (
     Flag("--seed", "of weights and batches", flags.integer(0, 2**31 - 1), 1, "N"),
     Flag("--codec", "of gradients, of weights that come back, and of sums in the log: fp32, bf16 or fp16",
          flags.choice(*flags.CODECS), "fp32", "NAME"),
+    Flag("--transport", "how gradients and weights travel: on connections of their own (auto), or over gRPC [auto]",
+         flags.choice("auto", "grpc"), metavar="NAME"),
     Flag("--accuracy-min", "held-out accuracy to reach", flags.number(0, 1), 0.95, "FRACTION"),
     Flag("--timeout", "seconds for each of the two runs", flags.number(1, 3600), 300.0, "SECONDS"),
     Flag("--folder", "keep logs, records and data folders here (new or empty)", flags.path, None, "DIR"),
@@ -56,7 +58,7 @@ HAPPENINGS = {
     "worker_leaves": "worker {} left",
     "server_killed": "server {} (a leader) killed",
 }
-WITHOUT_ROUNDS = ("model", "steps", "margin", "codec")
+WITHOUT_ROUNDS = ("model", "steps", "margin", "codec", "transport")
 RUNS = {
     "run 1 of 2": "train on digits, and kill a server and a worker",
     "run 2 of 2": "the same training, and nothing is killed",
@@ -97,6 +99,7 @@ def options_of(values: flags.Values, problems: list[str]) -> DemoOptions:
         folder=folder,
         model=values["model"],
         codec=values["codec"] or "fp32",
+        worker_flags=(f"--transport={values['transport']}",) if values["transport"] else (),
     )
     problems += options.validate()
     return options
