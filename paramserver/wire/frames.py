@@ -148,7 +148,7 @@ def decode_push(data: bytes) -> PushFrame:
 
 def join_push(header: bytes, payload: memoryview) -> PushFrame:
     """The frame of `push_header` and its payload, where the two came apart. Raises `Refusal`."""
-    return _push(_parsed(pb.PushHeader, header), payload)
+    return _push(parse_header(pb.PushHeader, header), payload)
 
 
 def _push(header: Any, payload: memoryview) -> PushFrame:
@@ -204,7 +204,7 @@ def decode_block(data: bytes) -> BlockFrame:
 
 def join_block(header: bytes, payload: memoryview) -> BlockFrame:
     """The frame of `block_header` and its payload, where the two came apart. Raises `Refusal`."""
-    return _block(_parsed(pb.BlockHeader, header), payload)
+    return _block(parse_header(pb.BlockHeader, header), payload)
 
 
 def _block(header: Any, payload: memoryview) -> BlockFrame:
@@ -279,7 +279,7 @@ def _split(data: bytes, header_kind: Any, frame_kind: Any) -> tuple[Any, memoryv
     return header, payload
 
 
-def _parsed(kind: Any, data: bytes) -> Any:
+def parse_header(kind: Any, data: bytes) -> Any:
     try:
         return kind.FromString(data)
     except DecodeError:

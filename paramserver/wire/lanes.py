@@ -21,7 +21,7 @@ import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import invalid
-from paramserver.wire.frames import HEADER_BYTES_MAX, PAYLOAD_BYTES_MAX, join_frame, split_frame
+from paramserver.wire.frames import HEADER_BYTES_MAX, PAYLOAD_BYTES_MAX, join_frame, parse_header, split_frame
 from paramserver.wire.tls import Certificates
 from paramserver.wire.tls_socket import secure_blocking
 
@@ -37,6 +37,9 @@ END = b"", b""
 ANSWER_S = 4.0
 """For a server that took the connection, and is busy: a handshake needs several turns of its event loop. It keeps a key
 a little longer."""
+REPLY_STALL_MS = 20_000
+"""A client gives a lane up when nothing more comes of a reply for so long. Its sending has no such limit, because a
+server holds back a rank that is ahead."""
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 """Seconds, seconds and probes: between steps a lane is silent, and firewalls forget connections that are."""
 
@@ -67,7 +70,7 @@ def decode_offer(data: bytes) -> Offer | None:
     parts = split_frame(data)
     if parts is None or len(parts[1]):
         return None
-    header = pb.BlockHeader.FromString(bytes(parts[0]))
+    header = parse_header(pb.BlockHeader, bytes(parts[0]))
     if not header.HasField("lane"):
         return None
     return Offer(header.lane.port, header.lane.key, header.lane.version)
@@ -81,7 +84,7 @@ def encode_answer(taken: bool) -> bytes:
 def decode_answer(data: bytes) -> bool:
     """Whether the client took the offer. Raises `Refusal` for any other frame."""
     parts = split_frame(data)
-    answer = pb.PushHeader.FromString(bytes(parts[0])).lane if parts is not None else pb.LANE_ANSWER_UNSPECIFIED
+    answer = parse_header(pb.PushHeader, bytes(parts[0])).lane if parts is not None else pb.LANE_ANSWER_UNSPECIFIED
     if answer not in (pb.LANE_TAKEN, pb.LANE_DECLINED):
         raise invalid("lane", "an answer to the offer of a lane", "another frame")
     return answer == pb.LANE_TAKEN
@@ -101,6 +104,7 @@ def connect(host: str, offer: Offer, *, timeout_s: float, certificates: Certific
         connection.sendall(_HELLO + offer.key)
         if connection.recv(len(_WELCOME), socket.MSG_WAITALL) != _WELCOME:
             raise LaneBroken("it was not taken up")
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(REPLY_STALL_MS))
         return Lane(connection)
     except BaseException:
         connection.close()
@@ -124,6 +128,10 @@ def accepted(connection: socket.socket, *, stall_ms: int) -> Lane:
     return Lane(connection, stall_ms=stall_ms)
 
 
+def _timeval(ms: int) -> bytes:
+    return struct.pack("@ll", ms // 1000, ms % 1000 * 1000)
+
+
 class Lane:
     """One end. One thread may send and another receive; `end` may be called on any. With `stall_ms` a frame of which
     nothing more comes or goes for so long breaks it, and so does one that was sent and does not arrive."""
@@ -136,7 +144,7 @@ class Lane:
             if hasattr(socket, name):
                 connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         if stall_ms:
-            limit = struct.pack("@ll", stall_ms // 1000, stall_ms % 1000 * 1000)
+            limit = _timeval(stall_ms)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
             if hasattr(socket, "TCP_USER_TIMEOUT"):
@@ -162,8 +170,13 @@ class Lane:
         if not self._fill(memoryview(self._prefix), idle=True):
             return None
         magic, header_bytes, payload_bytes = _PREFIX.unpack(self._prefix)
-        if magic != _MAGIC or header_bytes > HEADER_BYTES_MAX or payload_bytes > PAYLOAD_BYTES_MAX:
+        if magic != _MAGIC:
             raise LaneBroken("what came is no frame")
+        if header_bytes > HEADER_BYTES_MAX or payload_bytes > PAYLOAD_BYTES_MAX:
+            raise LaneBroken(
+                f"a header of {header_bytes} and a payload of {payload_bytes} bytes, "
+                f"expected at most {HEADER_BYTES_MAX} and {PAYLOAD_BYTES_MAX}"
+            )
         header = bytearray(header_bytes)
         self._fill(memoryview(header))
         if not payload_bytes:

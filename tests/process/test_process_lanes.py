@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import socket
 import threading
@@ -40,7 +41,9 @@ def gauge(cluster: Cluster, name: str) -> float:
     return {**answer.counters, **answer.gauges}.get(name, 0)
 
 
-def trained(cluster: Cluster, name: str, transport: str | None = None, steps: int = STEPS) -> bytes:
+def trained(
+    cluster: Cluster, name: str, transport: str | None = None, steps: int = STEPS, *, on_lanes: bool = True
+) -> bytes:
     """The weights after some steps, as bytes."""
     with paramserver.connect(cluster.endpoints, transport=transport, timeout=PATIENT_S) as client:
         zeros = {"w": np.zeros(ELEMENTS, np.float32)}
@@ -48,21 +51,29 @@ def trained(cluster: Cluster, name: str, transport: str | None = None, steps: in
         draw = np.random.default_rng(1)
         for _ in range(steps):
             weights = model.push_pull({"w": draw.standard_normal(ELEMENTS, dtype=np.float32)}).result()
-        if transport != "grpc":
+        if on_lanes and transport != "grpc":
             assert gauge(cluster, "lanes") >= 1
         return weights["w"].tobytes()
 
 
-def test_lanes_and_grpc_give_the_same_bits(cluster: Cluster) -> None:
-    assert trained(cluster, "over_lanes") == trained(cluster, "over_grpc", "grpc")
+def test_lanes_and_grpc_give_the_same_bits(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = trained(cluster, "over_lanes")
+    monkeypatch.delattr(lanes, "connect")
+    assert trained(cluster, "over_grpc", "grpc") == expected
+    monkeypatch.setenv("PARAMSERVER_TRANSPORT", "grpc")
+    assert trained(cluster, "by_environment", on_lanes=False) == expected
 
 
-def test_a_lane_cut_in_the_middle_of_a_block_costs_no_step(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    expected = trained(cluster, "whole")
+@pytest.mark.parametrize("cuts", [2, math.inf])
+def test_a_lane_cut_in_the_middle_of_a_block_costs_no_step(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, cuts: float
+) -> None:
+    """Where every lane is cut, blocks go over gRPC."""
+    expected = trained(cluster, f"whole_{cuts}")
     cut, real = [], Lane.send
 
     def send(lane: Lane, header: bytes, payload: memoryview) -> None:
-        if len(cut) < 3 and len(payload) and threading.current_thread().name == "lane writer":
+        if len(cut) < cuts and len(payload) and threading.current_thread().name == "lane writer":
             cut.append(lane)
             lane._connection.sendall(b"LF" + len(header).to_bytes(2, "little") + len(payload).to_bytes(4, "little"))
             lane._connection.sendall(header + bytes(payload[: len(payload) // 2]))
@@ -70,8 +81,9 @@ def test_a_lane_cut_in_the_middle_of_a_block_costs_no_step(cluster: Cluster, mon
         real(lane, header, payload)
 
     monkeypatch.setattr(Lane, "send", send)
-    assert trained(cluster, "cut") == expected
-    assert len(cut) == 3
+    assert trained(cluster, f"cut_{cuts}", on_lanes=cuts == 2) == expected
+    assert len(cut) >= 2
+    assert caplog.text.count("go over gRPC") == (cuts != 2)
 
 
 CLIENT, LANE = 1, 2
@@ -98,6 +110,7 @@ def test_faults_of_a_lane_change_no_bit(cluster: Cluster, monkeypatch: pytest.Mo
         return real(host, Offer(way, offer.key), timeout_s=timeout_s)
 
     monkeypatch.setattr(lanes, "connect", detour)
+    monkeypatch.setattr("paramserver.worker.transport.lanes.BREAKS_MAX", math.inf)  # Each fault must meet a lane.
     try:
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             zeros = {"w": np.zeros(ELEMENTS, np.float32)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -74,12 +75,16 @@ def test_versions_come_on_lanes_that_are_used_again(cluster: Cluster, monkeypatc
     assert len(used) > len(opened) > 0
 
 
-def test_a_lane_cut_in_the_middle_of_a_block_costs_no_pull(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    weights = published(cluster, "cut")
+@pytest.mark.parametrize("cuts", [2, math.inf])
+def test_a_lane_cut_in_the_middle_of_a_block_costs_no_pull(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, cuts: float
+) -> None:
+    """Where every lane is cut, blocks come over gRPC."""
+    weights = published(cluster, f"cut_{cuts}")
     cut, real = [], Lane._fill
 
     def fill(lane: Lane, into: memoryview, *, idle: bool = False) -> bool:
-        if len(into) > 1 << 20 and len(cut) < 3:
+        if len(into) > 1 << 20 and len(cut) < cuts:
             cut.append(lane)
             real(lane, into[: len(into) // 2])
             lane.end()
@@ -87,8 +92,8 @@ def test_a_lane_cut_in_the_middle_of_a_block_costs_no_pull(cluster: Cluster, mon
         return real(lane, into, idle=idle)
 
     monkeypatch.setattr(Lane, "_fill", fill)
-    assert np.array_equal(pulled(cluster, "cut"), weights)
-    assert len(cut) == 3
+    assert np.array_equal(pulled(cluster, f"cut_{cuts}"), weights)
+    assert len(cut) >= 2
 
 
 def test_a_reader_that_stands_still_holds_up_nobody(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

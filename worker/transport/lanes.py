@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -19,7 +19,15 @@ from typing import Protocol
 
 from paramserver.wire import lanes
 from paramserver.wire.errors import Refusal
-from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push, join_block, push_header
+from paramserver.wire.frames import (
+    BlockFrame,
+    BlockStatus,
+    PushFrame,
+    decode_block,
+    encode_push,
+    join_block,
+    push_header,
+)
 from paramserver.wire.tls import Certificates
 from paramserver.worker.transport.network import StreamEnded
 
@@ -28,6 +36,10 @@ log = logging.getLogger("paramserver")
 CONNECT_S = 1.0
 """For opening a lane; a firewall that swallows the attempt costs a stream so much, once in AVOID_S."""
 AVOID_S = 300.0
+AVOID_FIRST_S = 5.0
+"""The first failure may be a lost packet, or a server that was killed at that moment."""
+BREAKS_MAX = 3
+"""So many lanes in a row that open, and break before they have carried a block, count as a shut port."""
 AHEAD = 2
 END_S = 1.0
 """How long the gRPC call may leave open why the lane ended."""
@@ -52,20 +64,45 @@ class ShutLanes:
 
     def __init__(self) -> None:
         self._until_s: dict[str, float] = {}
+        self._breaks: Counter[str] = Counter()
+        self._said: set[str] = set()
 
     def __contains__(self, address: str) -> bool:
         return time.monotonic() < self._until_s.get(address, 0.0)
 
     def add(self, address: str, port: int, problem: Exception) -> None:
-        if address not in self._until_s:
+        self._say_once(
+            address,
+            f"no connection to port {port} of {address} ({str(problem) or type(problem).__name__})",
+            "open the port (paramserver server --lane-listen sets it)",
+        )
+        if address not in self:
+            self._until_s[address] = time.monotonic() + (AVOID_S if address in self._until_s else AVOID_FIRST_S)
+
+    def broke(self, address: str, port: int) -> None:
+        """A lane ended before it had carried a block."""
+        self._breaks[address] += 1
+        if self._breaks[address] >= BREAKS_MAX:
+            self.add(address, port, lanes.LaneBroken("each breaks before a block has passed"))
+
+    def carried(self, address: str) -> None:
+        """A block has passed, so earlier failures no longer count."""
+        del self._breaks[address]
+        if address not in self:
+            self._until_s.pop(address, None)
+
+    def none_offered(self, address: str) -> None:
+        cause = f"{address} offers no connection for blocks (it is of an older release, or has too many)"
+        self._say_once(address, cause, "upgrade it")
+
+    def _say_once(self, address: str, cause: str, remedy: str) -> None:
+        if address not in self._said:
+            self._said.add(address)
             log.warning(
-                "no connection to port %d of %s (%s): gradients and weights go over gRPC, which is slower; open the "
-                "port (paramserver server --lane-listen sets it), or say transport='grpc' to have it so",
-                port,
-                address,
-                problem or type(problem).__name__,
+                "%s: gradients and weights go over gRPC, which is slower; %s, or say transport='grpc' to have it so",
+                cause,
+                remedy,
             )
-        self._until_s[address] = time.monotonic() + AVOID_S
 
 
 class LanePushStream:
@@ -79,6 +116,9 @@ class LanePushStream:
         self._shut = shut
         self._agreed = asyncio.Event()
         self._lane: lanes.LaneThreads | None = None
+        self._port = 0
+        self._carried = False
+        """Whether a block was answered on the lane."""
         self._answers: deque[BlockFrame] = deque()
         """Filled on the lane's thread."""
         self._waits = False
@@ -129,7 +169,11 @@ class LanePushStream:
             self._waits = True  # first, so that the thread, which adds and then looks, misses no question
             if not self._answers:
                 await self._changed.wait()
-        return self._answers.popleft()
+        answer = self._answers.popleft()
+        if not self._carried and answer.status is not BlockStatus.STREAM_OPEN:
+            self._carried = True
+            self._shut.carried(self._address)
+        return answer
 
     def cancel(self) -> None:
         if self._lane is not None:
@@ -143,6 +187,7 @@ class LanePushStream:
         data = await self._call.read()
         offer = lanes.decode_offer(data) if data is not None else None
         if offer is not None:
+            self._port = offer.port
             lane = await opened(self._address, offer, self._shut, self._certificates)
             if lane is not None:
                 self._lane = lanes.LaneThreads(
@@ -153,6 +198,8 @@ class LanePushStream:
             with contextlib.suppress(StreamEnded):
                 await self._call.write(lanes.encode_answer(lane is not None))
             data = None
+        elif data is not None:
+            self._shut.none_offered(self._address)
         self._agreed.set()
         return data
 
@@ -160,12 +207,23 @@ class LanePushStream:
 
     async def _end(self) -> BlockFrame | None:
         """The lane ended; the call says why."""
-        with contextlib.suppress(TimeoutError):
+        of_lane = True
+        try:
             async with asyncio.timeout(END_S):
                 while await self._call.read() is not None:
                     pass
                 return None
-        raise Refusal.from_detail("UNAVAILABLE", f"the connection broke: {self._problem}", None)
+        except TimeoutError:
+            raise Refusal.from_detail("UNAVAILABLE", f"the connection broke: {self._problem}", None) from None
+        except Refusal as refusal:
+            of_lane = refusal.field == "lane"
+            raise
+        except asyncio.CancelledError:
+            of_lane = False  # Another leader was announced, or the client is closing.
+            raise
+        finally:
+            if of_lane and not self._carried:
+                self._shut.broke(self._address, self._port)
 
     def _over(self, problem: Exception | None) -> None:
         self._ended, self._problem = True, problem

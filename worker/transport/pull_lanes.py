@@ -31,6 +31,8 @@ class PullLane:
 
     def __init__(self, lane: lanes.Lane, key: bytes) -> None:
         self.key = key
+        self.carried = False
+        """Whether a block has come on it."""
         self.ended = False
         self._closed = False
         self.problem: Exception | None = None
@@ -102,6 +104,7 @@ class PullLanes:
         call = ask(lanes.VERSION, lane.key if lane is not None else b"")
         # The server may send blocks on the lane as soon as it has the key, whether or not its offer is ever read.
         used, waited_for = True, False
+        offer = None
         try:
             data = await call.read()
             offer = lanes.decode_offer(data) if data is not None else None
@@ -122,12 +125,17 @@ class PullLanes:
                     data = await call.read()
                 return
             while (frame := await lane.next()) is not None:
+                if len(frame.payload):
+                    self._shut.carried(address)
+                    lane.carried = True
                 waited_for = True
                 yield frame
                 waited_for = False
             await call.read()
             used = False
         except lanes.LaneBroken as broken:
+            if offer is not None and lane is not None and not lane.carried:
+                self._shut.broke(address, offer.port)
             raise await _why(call, broken) from None
         finally:
             if lane is not None and waited_for:

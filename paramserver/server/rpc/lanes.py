@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 KEY_LIFE_S = 5.0
-"""How long an offered key is valid."""
+"""How long a key is waited for, on a new connection or after the client has taken the offer."""
 UNKNOWN_MAX = 32
 """Connections that have not sent a key yet. One more closes the oldest of the host that has the most."""
 BACKLOG = 128
@@ -331,6 +331,10 @@ class PushLane:
             self._tell(partial(self._refuse, problem))
         elif isinstance(problem, BlockingIOError):
             self._tell(lambda: self._refuse(self._stalled(), at_once=True))
+        elif isinstance(problem, lanes.LaneBroken):
+            # The client may try again: a proxy may have lost bytes that it sent.
+            broken = Refusal(Reason.NOT_READY, f"the connection for blocks broke: {problem}", field="lane")
+            self._tell(partial(self._refuse, broken, at_once=True))
         elif isinstance(problem, OSError):
             # The connection broke. The client reconnects, and sends again what was not acknowledged.
             self._tell(self._end)

@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import struct
 import threading
+from collections.abc import Callable
+
+import pytest
 
 from paramserver.consensus.runtime.mailbox import Mailbox
 from paramserver.server.observe.load import Load
@@ -15,8 +19,8 @@ from paramserver.server.rpc.outbox import Outbox
 from paramserver.server.rpc.read_budget import Held
 from paramserver.server.shard.streams import Admitted
 from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import PushFrame, PushKind, push_header
-from paramserver.wire.lanes import Lane
+from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
+from paramserver.wire.lanes import Lane, decode_answer, decode_offer
 
 
 class Parked:
@@ -47,20 +51,23 @@ def connected(*, room: int = 0, stall_ms: int = 0) -> tuple[Lane, Lane]:
     return Lane(near), Lane(far, stall_ms=stall_ms)
 
 
-async def ended_early() -> list[str]:
-    """Threads that are left of a lane whose leader ends it while frames lie in its socket."""
-    client, server = connected()
-    loop, limits = asyncio.get_running_loop(), Limits()
-    outbox, stream = Outbox(Held(1 << 20), limits), Parked()
-    before = set(threading.enumerate())
-    lane = PushLane(
+def pushing(server: Lane, stream: Parked, outbox: Outbox) -> PushLane:
+    return PushLane(
         server,
         stream,  # type: ignore[arg-type]
         outbox,
         Load().stream(1, 1),
-        post=Mailbox(loop.call_soon_threadsafe).post,
+        post=Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post,
         stalled=lambda: Refusal(Reason.INTERNAL, "stalled"),
     )
+
+
+async def ended_early() -> list[str]:
+    """Threads that are left of a lane whose leader ends it while frames lie in its socket."""
+    client, server = connected()
+    outbox, stream = Outbox(Held(1 << 20), Limits()), Parked()
+    before = set(threading.enumerate())
+    lane = pushing(server, stream, outbox)
     for block in range(20):
         client.send(push_header(PushFrame(step=0, block=block, kind=PushKind.SKIP)), b"")
     serving = asyncio.create_task(lane.serve())
@@ -95,3 +102,33 @@ def test_a_lane_ends_whose_replies_do_not_arrive_although_the_kernel_took_them()
     receiving.join(20)
     client.close()
     assert [type(problem) for problem in problems] == [TimeoutError]
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (b"GET / HTTP/1.1", "no frame"),
+        (struct.pack("<2sHI", b"LF", 8, 3 << 20), "3145728"),
+        (struct.pack("<2sHI", b"LF", 65535, 0), "65535"),
+        (struct.pack("<2sHI", b"LF", 8, 0) + b"half", "nothing more comes"),
+    ],
+)
+def test_what_is_no_whole_frame_is_refused_with_a_reason(data: bytes, why: str) -> None:
+    async def story() -> Refusal | None:
+        client, server = connected(stall_ms=50)
+        client._connection.sendall(data)
+        outbox = Outbox(Held(1 << 20), Limits())
+        await pushing(server, Parked(), outbox).serve()
+        client.close()
+        return outbox.refusal
+
+    refusal = asyncio.run(story())
+    assert refusal is not None
+    assert why in refusal.message
+    assert refusal.retryable, "bytes may have been lost on the way, and the next lane may be sound"
+
+
+@pytest.mark.parametrize("decode", [decode_offer, decode_answer])
+def test_a_garbled_offer_or_answer_is_refused(decode: Callable[[bytes], object]) -> None:
+    with pytest.raises(Refusal, match="bytes that are none"):
+        decode(join_frame(b"\xff\xff\xff", b""))

@@ -1,0 +1,64 @@
+"""When a client gives a lane up, and goes over gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from paramserver.wire import lanes
+from paramserver.wire.frames import BlockFrame, BlockStatus, encode_block
+from paramserver.worker.transport import lanes as choice
+from tests.unit.skipping import Clock
+from tests.unit.worker.test_worker_pull_lanes import ADDRESS, KEY, Call
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    monkeypatch.setattr(choice, "time", SimpleNamespace(monotonic=(standing := Clock())))
+    return standing
+
+
+def test_one_failure_costs_lanes_for_seconds_and_a_firewall_for_minutes(clock: Clock) -> None:
+    shut = choice.ShutLanes()
+    for avoided in (False, True):
+        for _stream in range(3):
+            shut.add(ADDRESS, 2, ConnectionRefusedError())
+        assert ADDRESS in shut
+        clock.now_s += 10
+        assert (ADDRESS in shut) is avoided
+
+
+def test_lanes_that_break_now_and_then_stay_in_use() -> None:
+    shut = choice.ShutLanes()
+    for _ in range(10):
+        shut.broke(ADDRESS, 2)
+        assert ADDRESS not in shut
+        shut.carried(ADDRESS)
+
+
+def test_a_reply_that_stops_half_way_breaks_the_lane(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        near = socket.create_connection(listening.getsockname())
+        with near, listening.accept()[0] as far:
+            far.sendall(b"PSLANE1<LF")
+            monkeypatch.setattr(socket, "create_connection", lambda *_: near)
+            monkeypatch.setattr(lanes, "REPLY_STALL_MS", 50)
+            with pytest.raises(lanes.LaneBroken, match="nothing more comes"):
+                lanes.connect("127.0.0.1", lanes.Offer(2, KEY), timeout_s=1).receive()
+
+
+def test_that_a_server_offers_no_lane_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+    class Older(Call):
+        async def read(self) -> bytes:
+            return encode_block(BlockFrame(block=0, step=0, version=0, status=BlockStatus.STREAM_OPEN))
+
+    async def main() -> None:
+        shut = choice.ShutLanes()
+        for _ in range(2):
+            assert await choice.LanePushStream(Older(), ADDRESS, shut).receive() is not None
+
+    asyncio.run(main())
+    assert caplog.text.count("go over gRPC") == 1
