@@ -22,7 +22,7 @@ import numpy as np
 
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
-from paramserver.wire.spec import ModelSpec, composed
+from paramserver.wire.spec import Mode, ModelSpec, composed
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.concurrency.user_threads import apart
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
@@ -35,7 +35,13 @@ LOOK_S = 0.5
 
 def start_over(name: str, servers: Iterable[str]) -> str:
     """The end of a hint, for whoever needs the model no more."""
-    return "to start over: " + shlex.join(["paramserver", "model", "delete", name, "--servers", ",".join(servers)])
+    return f"to start over: {_delete_command(name, servers)}"
+
+
+def _delete_command(name: str, servers: Iterable[str]) -> str:
+    where = ["--servers", ",".join(servers)]
+    words = [*where, "--", name] if name.startswith("-") else [name, *where]
+    return shlex.join(["paramserver", "model", "delete", *words])
 
 
 class ModelCreator:
@@ -79,14 +85,14 @@ class ModelCreator:
                 cause = f"model {name!r} was created anew with another spec by who gives it values"
                 raise SpecMismatch(cause, "open it with that spec", found=replaced.found, asked=asked) from None
 
-    async def frees(self, name: str) -> bool:
+    async def frees(self, name: str, asked: ModelSpec | None = None) -> bool:
         """Free the name for another spec. Returns whether that was possible: there is no model of that name, or it was
-        empty and could be deleted."""
+        empty and could be deleted. A model of the spec `asked`, which another client has just created, stays."""
         try:
             found = await self._catalogue.describe(name)
         except NotFound:
             return True
-        return not found.open and not await self._removed(found)
+        return found.spec == asked or (not found.open and not await self._removed(found))
 
     async def _refuse_unless_open(self, name: str, problem: InvalidArgument) -> None:
         """Raise `problem`, which is about initial values, unless the model is open already and does not need them."""
@@ -109,6 +115,11 @@ class ModelCreator:
                 asked = replace(asked, name=found.spec.name)  # its accents may be written in another way
                 if spec.any_blocks and found.spec == replace(asked, block_bytes=found.spec.block_bytes):
                     return found
+                if found.spec.mode is Mode.PUBLISHED:
+                    command = _delete_command(asked.name, self._servers)
+                    cause = f"the name {asked.name!r} belongs to published weights"
+                    hint = f"choose another name; to free this one, which deletes all its versions: {command}"
+                    raise SpecMismatch(cause, hint, found=found.spec, asked=asked) from None
                 if not found.open and not (holder := await self._removed(found)):
                     continue
                 hint = f"{mismatch.hint}; {start_over(asked.name, self._servers)}"

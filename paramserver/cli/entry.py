@@ -268,7 +268,7 @@ def certificates(values: flags.Values | None) -> list[str]:
     from paramserver.wire import tls
 
     try:
-        tls.certificates(tls.from_environment())
+        tls.certificates(tls.from_environment(names=[f"{flag.name} (or {flag.environment})" for flag in flags.TLS]))
     except tls.BadCertificates as error:
         return [str(error)]
     return []

@@ -13,7 +13,7 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TypeAlias
@@ -46,12 +46,12 @@ class Tls:
     access_token: str = field(default="", repr=False)
 
 
-def from_environment(environment: Mapping[str, str] = os.environ) -> Tls | None:
-    """None: plain text. Raises `BadCertificates` if only some of the three are set."""
+def from_environment(environment: Mapping[str, str] = os.environ, names: Sequence[str] = ENVIRONMENT) -> Tls | None:
+    """None: plain text. Raises `BadCertificates` if only some of the three are set; it calls them `names`."""
     found = [environment.get(name, "").strip() for name in ENVIRONMENT]
     if not any(found):
         return None
-    missing = [name for name, value in zip(ENVIRONMENT, found, strict=True) if not value]
+    missing = [name for name, value in zip(names, found, strict=True) if not value]
     if missing:
         raise BadCertificates(f"{' and '.join(missing)} missing: TLS needs a CA, a certificate and its key")
     ca, cert, key = found

@@ -3,6 +3,7 @@ keep what they had."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -137,3 +138,47 @@ def test_two_trainers(client: paramserver.Client, publisher: paramserver.Publish
         publisher.rollback(to=7)
     with pytest.raises(errors.Gone, match="version 7 of 'policy' is not kept; there are: 10"):
         paramserver.Subscriber(client, "policy").pull(version=7)
+
+
+def trained(client: paramserver.Client, name: str, initial: Any = FIRST) -> paramserver.Model:
+    return client.model(name, {"w": (2, 3), "b": (3,)}, optimizer=paramserver.sgd(0.1), initial=initial)
+
+
+def follow(hint: str) -> int:
+    """Run the command with which a hint ends, and confirm it."""
+    return entry.run(["model", "delete", "--yes", *shlex.split(hint.partition(": paramserver model delete ")[2])])
+
+
+def test_a_model_that_never_got_values_leaves_its_name_to_a_publisher(client: paramserver.Client) -> None:
+    with pytest.raises(ZeroDivisionError):
+        trained(client, "empty", lambda: 1 / 0)
+    with paramserver.Publisher(client, "empty") as publisher:
+        publisher.publish(FIRST, version=1)
+    assert paramserver.Subscriber(client, "empty").pull().version == 1
+
+
+def test_a_model_is_told_that_its_name_belongs_to_published_weights(client: paramserver.Client) -> None:
+    with paramserver.Publisher(client, "refused") as publisher, pytest.raises(errors.InvalidArgument):
+        publisher.publish({}, version=1)
+    with pytest.raises(errors.SpecMismatch, match="'refused' belongs to published weights") as caught:
+        trained(client, "refused")
+    assert "Sgd" not in str(caught.value)
+    assert follow(caught.value.hint) == 0
+    assert trained(client, "refused").step == 0
+
+
+@pytest.mark.parametrize("name", ["-x", "--help"])
+def test_the_command_to_start_over_works_for_a_name_like_a_flag(client: paramserver.Client, name: str) -> None:
+    trained(client, name)
+    with pytest.raises(errors.SpecMismatch) as caught:
+        client.model(name, {"w": (1,)}, optimizer=paramserver.sgd(0.1))
+    assert follow(caught.value.hint) == 0
+    assert name not in [model.name for model in client.models()]
+
+
+@pytest.mark.parametrize("name", ["a\udce9", "a\n", "missing"], ids=ascii)
+def test_a_name_that_no_model_has_is_not_found(client: paramserver.Client, name: str) -> None:
+    for call in (client.describe, client.delete, client.rounds):
+        with pytest.raises(errors.NotFound) as caught:
+            call(name)
+        assert f"no model {name!r}" in str(caught.value)

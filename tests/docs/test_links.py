@@ -43,3 +43,7 @@ def test_every_function_that_is_named_is_in_its_file(page: Path) -> None:
     """Named as `path/file.py:function`."""
     named = re.findall(r"`([\w/.-]+\.py):([a-z_]\w*)`", page.read_text())
     assert [one for one in named if f"def {one[1]}(" not in (ROOT / one[0]).read_text()] == []
+
+
+def test_the_first_node_has_the_same_port_on_all_pages() -> None:
+    assert [page.name for page in PAGES if re.search(r":7001\b", page.read_text())] == []

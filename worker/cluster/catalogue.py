@@ -226,8 +226,11 @@ class Catalogue:
             raise await self.why_gone(model) from None
 
     async def describe(self, name: str = "", model: int = 0) -> Description:
-        found = await self._call(Method.DESCRIBE_MODEL, pb.DescribeModelRequest(name=name, model=model))
-        return self._description(found)
+        try:
+            request = pb.DescribeModelRequest(name=name, model=model)
+        except UnicodeEncodeError:
+            raise NotFound(f"no model {name!r}", "check the name: it is not valid UTF-8") from None
+        return self._description(await self._call(Method.DESCRIBE_MODEL, request))
 
     async def hold(self, weights: int) -> Description:
         """Describe published weights that are to be read. They stay for two seconds."""

@@ -76,7 +76,9 @@ def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
 def _unreadable(name: str, value: Any, error: Exception) -> InvalidArgument:
     """`error`: what the library raised when the array was read."""
     hint = "expected an array of floats (NumPy, CuPy, or anything with DLPack; of PyTorch: tensor.detach())"
-    if not getattr(value, "requires_grad", True):
+    if getattr(value, "is_meta", False):
+        hint = "a tensor on the meta device has no values: load or initialize it on the CPU or a GPU first"
+    elif not getattr(value, "requires_grad", True):
         hint = "expected a dense array of floats; of PyTorch: tensor.to_dense(), tensor.float()"
     kind = getattr(value, "dtype", None)
     return InvalidArgument(

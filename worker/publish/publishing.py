@@ -18,7 +18,7 @@ import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.layout import Flat
-from paramserver.wire.spec import BLOCK_BYTES_MIN
+from paramserver.wire.spec import BLOCK_BYTES_MIN, ModelSpec
 from paramserver.wire.versions import DELTA, NEXT, SEPARATOR, rests_on, whole_name
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.rank_lease import RankLease
@@ -31,6 +31,7 @@ from paramserver.worker.errors import (
     RankTaken,
     SpecMismatch,
 )
+from paramserver.worker.model_creation import ModelCreator
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.contents import Packed
 from paramserver.worker.publish.deltas import WORTH, Changes
@@ -96,15 +97,7 @@ class Publishing:
         """Take the lease. Raises RankTaken, SpecMismatch."""
         to = self._to
         asked = weights_spec(self.name, 1, BLOCK_BYTES_MIN)
-        try:
-            created = await to.catalogue.create(asked)
-        except SpecMismatch as mismatch:
-            raise SpecMismatch(
-                f"{self.name!r} is a model that is trained here",
-                "publish under another name; readers follow that model as it is",
-                found=mismatch.found,
-                asked=asked,
-            ) from None
+        created = await self._create(asked)
         initializer = Initializer(
             network=to.network, cluster=to.cluster, routes=to.routes, catalogue=to.catalogue, aside=to.aside
         )
@@ -116,6 +109,21 @@ class Publishing:
         except RankTaken as taken:
             raise self._taken(taken) from None
         self._lease.start()
+
+    async def _create(self, asked: ModelSpec) -> Description:
+        """A model that was left without values does not keep the name."""
+        catalogue = self._to.catalogue
+        while True:
+            try:
+                return await catalogue.create(asked)
+            except SpecMismatch as mismatch:
+                if not await ModelCreator(catalogue, servers=()).frees(self.name, asked):
+                    raise SpecMismatch(
+                        f"{self.name!r} is a model that is trained here",
+                        "publish under another name; readers follow that model as it is",
+                        found=mismatch.found,
+                        asked=asked,
+                    ) from None
 
     async def publish(self, packing: Callable[[Packed | None], Packed], version: int, parts: int = 0) -> Published:
         """`packing`: makes the bytes, in the memory of the last version, which it is given. `parts`: how many hold this

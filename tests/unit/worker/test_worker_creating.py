@@ -194,3 +194,18 @@ def test_a_callback_that_takes_long_holds_up_nothing_but_the_next_one() -> None:
         assert second.result(20).version == 2
         may_end.set()
         until(lambda: called)
+
+
+@pytest.mark.parametrize("trainable", [False, True])
+def test_a_tensor_on_the_meta_device_is_told_that_it_has_no_values(trainable: bool) -> None:
+    class Meta:
+        shape, is_meta, requires_grad = (3,), True, trainable
+
+        def __dlpack__(self, **_: Any) -> Any:
+            raise BufferError("Cannot pack tensors on meta")
+
+        def __dlpack_device__(self) -> Any:
+            raise ValueError("Unknown device type meta for Dlpack")
+
+    with client_of(FakeCluster()) as client, pytest.raises(errors.InvalidArgument, match="meta device has no values"):
+        opened(client, 3, {"w": Meta()})
