@@ -258,7 +258,7 @@ class Cluster:
         return self._links
 
     def faults(self, node: int) -> NodeFaults:
-        """Faults of the node's disk, clock and interpreter."""
+        """Faults of the node's disk, clock, lanes and interpreter."""
         if not self._faults:
             raise ValueError("this cluster's servers take no faults: Cluster(faults=True)")
         return NodeFaults(node, self._sockets.path(f"faults-{node}"))

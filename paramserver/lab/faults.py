@@ -1,10 +1,11 @@
-"""Injects faults into one server's disk, clock and interpreter, through its `--fault-injection` socket.
+"""Injects faults into one server's disk, clock, lanes and interpreter, through its `--fault-injection` socket.
 
     cluster.faults(2).disk(slow_ms=1000)
     cluster.faults(2).disk(full=True)
     cluster.faults(2).disk(fsync_error=True)
     cluster.faults(2).clock(jump_s=7200)
     cluster.faults(2).stall(2)
+    cluster.faults(2).lanes("cut", "to_server")
     cluster.faults(2).heal()
 
 Invariant: a call returns when the fault has begun. A server that is started again has no faults. Must not know: how a
@@ -31,6 +32,8 @@ class FaultState:
     slowed: int
     refused: int
     failed_syncs: int
+    lanes_struck: int
+    """By the fault that is set now."""
 
 
 class NodeFaults:
@@ -53,6 +56,12 @@ class NodeFaults:
         does not end it earlier."""
         self._ask("stall", seconds=seconds, what="loop" if loop_only else "interpreter")
 
+    def lanes(self, how: str, direction: str, *, bytes_per_s: float | None = None) -> int:
+        """For the workers' lanes that are open and have carried a block; returns how many these are. `how`: "cut",
+        "dead", or "trickle" at `bytes_per_s`. `direction`: "to_server" or "to_worker"."""
+        rate = {} if bytes_per_s is None else {"bytes_per_s": bytes_per_s}
+        return int(self._ask("lanes", how=how, direction=direction, **rate)["chosen"])
+
     def heal(self) -> None:
         self._ask("heal")
 
@@ -68,6 +77,7 @@ class NodeFaults:
             slowed=counts.get("slow", 0),
             refused=counts.get("full", 0),
             failed_syncs=counts.get("sync_errors", 0),
+            lanes_struck=found["lanes_struck"],
         )
 
     def _ask(self, op: str, **what: Any) -> dict[str, Any]:

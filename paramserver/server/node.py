@@ -158,11 +158,12 @@ class Node:
         self._ticker = Ticker(self._runtime, tick_ms=options.tick_ms, read_rest=mailbox.read_rest)
         limits = config.limits()
         limits = replace(limits, connections_max=file_limit.for_clients(limits.connections_max))
+        secure = sockets.accepted_lane if sockets.certificates is not None else None
         self._lane_listener = LaneListener(
             lanes_max=limits.streams_max,
             stall_ms=limits.reader_timeout_ms,
             counters=self._counters,
-            secure=sockets.accepted_lane if sockets.certificates is not None else None,
+            secure=secure if self._injection is None else self._injection.lanes.around(secure),
         )
         self._unary = UnaryClient(config.dial, named=disk.named, patience=config.patience, open_channel=open_channel)
         introductions = self._transport.introductions

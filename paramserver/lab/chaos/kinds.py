@@ -29,7 +29,7 @@ class Need(StrEnum):
     LINKS = "links"
     """A proxy between the nodes."""
     SEAMS = "seams"
-    """Servers whose disk and clock can be made to fail."""
+    """Servers whose disk, clock and lanes can be made to fail."""
 
 
 class During(StrEnum):

@@ -45,6 +45,9 @@ EVERY_KIND = (
     "overload",
     "clock_jump",
     "stall_leader",
+    "lane_cut",
+    "lane_one_way",
+    "lane_trickle",
 )
 KILL_LEADERS = 50
 REPETITIONS = 17

@@ -3,6 +3,7 @@
 Each line is a JSON object, each is answered by one, and when the answer comes the fault is in force (a stall begins
 right after its answer): `{"op": "disk", "slow_ms": 1000, "full": true, "sync_errors": 1}` (each may be left out),
 `{"op": "clock", "jump_s": 3600, "drift": 0.1}`, `{"op": "stall", "seconds": 2, "what": "interpreter" | "loop"}`,
+`{"op": "lanes", "how": "cut" | "dead" | "trickle", "direction": "to_server" | "to_worker", "bytes_per_s": 20000}`,
 `{"op": "heal"}`, `{"op": "state"}`. Invariants: only the socket's owner may connect; it has a thread of its own, so
 that it answers while the loop stands still; every request is in the log. Must not know: what a server is made of.
 """
@@ -23,6 +24,15 @@ from typing import Any
 from paramserver.consensus.storage.interface import FileSystem
 from paramserver.server.fault_injection.clock import DRIFT_MAX, JUMP_S_MAX, ClockFaults
 from paramserver.server.fault_injection.disk import SLOW_MS_MAX, DiskFaults, FaultyFileSystem
+from paramserver.server.fault_injection.lane_sockets import (
+    BYTES_PER_S_MAX,
+    CUT,
+    DEAD,
+    TO_SERVER,
+    TO_WORKER,
+    TRICKLE,
+    LaneFaults,
+)
 
 log = logging.getLogger("paramserver.server.fault_injection")
 
@@ -38,6 +48,7 @@ class Injection:
     def __init__(self, path: str) -> None:
         self.disk = DiskFaults()
         self.clock = ClockFaults()
+        self.lanes = LaneFaults()
         self._path = path
         self._loop: asyncio.AbstractEventLoop | None = None
         self._listener = _listen(path)
@@ -58,6 +69,8 @@ class Injection:
         wrong = [
             f"{name} {state[name]:g}" for name in ("slow_ms", "full", "sync_errors", "jump_s", "drift") if state[name]
         ]
+        if state["lanes"]:
+            wrong.append(f"lanes {state['lanes']}")
         return f"fault injection is on: this server is for tests only; now: {', '.join(wrong) or 'nothing is wrong'}"
 
     def close(self) -> None:
@@ -113,13 +126,22 @@ class Injection:
                 _check("seconds", what.get("seconds"), 0, STALL_S_MAX)
                 if what.get("what") not in (INTERPRETER, LOOP):
                     raise ValueError(f"what is {what.get('what')!r}; expected {INTERPRETER!r} or {LOOP!r}")
+            case "lanes":
+                if what.get("how") not in (CUT, DEAD, TRICKLE):
+                    raise ValueError(f"how is {what.get('how')!r}; expected {CUT!r}, {DEAD!r} or {TRICKLE!r}")
+                if what.get("direction") not in (TO_SERVER, TO_WORKER):
+                    raise ValueError(f"direction is {what.get('direction')!r}; expected {TO_SERVER!r} or {TO_WORKER!r}")
+                if what["how"] == TRICKLE:
+                    _check("bytes_per_s", what.get("bytes_per_s"), 1, BYTES_PER_S_MAX)
+                return {"chosen": self.lanes.set(**what)}
             case "heal":
+                self.lanes.heal()
                 self.disk.set(slow_ms=0.0, full=False, sync_errors=0)
                 self.clock.heal()
             case "state":
                 return self.state()
             case other:
-                raise ValueError(f"op is {other!r}; expected disk, clock, stall, heal or state")
+                raise ValueError(f"op is {other!r}; expected disk, clock, stall, lanes, heal or state")
         return {}
 
     def state(self) -> dict[str, Any]:
@@ -130,6 +152,7 @@ class Injection:
             "jump_s": self.clock.jump_s,
             "drift": self.clock.drift,
             "counts": dict(self.disk.counts),
+            **self.lanes.state(),
         }
 
     def _stall(self, *, seconds: float, what: str) -> None:

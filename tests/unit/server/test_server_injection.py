@@ -211,7 +211,10 @@ def test_a_stall_stops_the_interpreter_or_the_loop_alone(injection: Injection, t
 @pytest.mark.parametrize(
     ("request_", "words"),
     [
-        ({"op": "melt"}, "op is 'melt'; expected disk, clock, stall, heal or state"),
+        ({"op": "melt"}, "op is 'melt'; expected disk, clock, stall, lanes, heal or state"),
+        ({"op": "lanes", "how": "melt"}, "how is 'melt'; expected 'cut', 'dead' or 'trickle'"),
+        ({"op": "lanes", "how": "cut"}, "direction is None; expected 'to_server' or 'to_worker'"),
+        ({"op": "lanes", "how": "trickle", "direction": "to_server", "bytes_per_s": 0}, "bytes_per_s is 0"),
         ({"op": "disk", "slow_ms": -1}, "slow_ms is -1; expected a number from 0 to 60000"),
         ({"op": "disk", "full": 1}, "full is 1; expected true or false"),
         ({"op": "disk", "fast": 1}, "fast"),

@@ -1,0 +1,45 @@
+"""The lanes between workers and a leader, in a direction that is drawn; the gRPC calls beside them stay well.
+
+Invariant: a fault holds only once the server says that it met the bytes of a lane.
+"""
+
+from __future__ import annotations
+
+from paramserver.lab.chaos.kinds import During, Injection, Need, fault
+from paramserver.lab.chaos.scene import Draw, Scene
+
+SEAMS = (Need.SEAMS,)
+DIRECTIONS = {"to_server": "from workers", "to_worker": "to workers"}
+STRIKES_S = 10.0
+
+
+@fault("lane_cut", rows=(15,), hold_s=(0.5, 1.0), needs=SEAMS)
+def lane_cut(scene: Scene, draw: Draw) -> Injection:
+    """Each lane ends in the middle of its next block."""
+    return _strike(scene, draw, "cut")
+
+
+@fault("lane_one_way", rows=(13,), hold_s=(1.0, 2.0), needs=SEAMS, during=During.WAITS)
+def lane_one_way(scene: Scene, draw: Draw) -> Injection:
+    """Bytes are taken and lost, and nobody is told until it heals."""
+    return _strike(scene, draw, "dead")
+
+
+@fault("lane_trickle", rows=(15,), hold_s=(1.5, 2.5), needs=SEAMS, mb_per_s=(0.02, 0.05))
+def lane_trickle(scene: Scene, draw: Draw) -> Injection:
+    """Blocks pass slowly, in small pieces."""
+    return _strike(scene, draw, "trickle", draw["mb_per_s"] * 1e6)
+
+
+def _strike(scene: Scene, draw: Draw, how: str, bytes_per_s: float | None = None) -> Injection:
+    group, node = scene.leader(draw)
+    direction = tuple(DIRECTIONS)[draw.seed % 2]  # `draw.choice` would tie it to the group
+    faults = scene.cluster.faults(node)
+    scene.begins()
+    lanes = scene.until(
+        lambda: faults.lanes(how, direction, bytes_per_s=bytes_per_s) or None, f"node {node} to have a lane", STRIKES_S
+    )
+    scene.until(lambda: faults.state().lanes_struck or None, f"a lane of node {node} to be struck", STRIKES_S)
+    yield f"node {node}, leads group {group}: {DIRECTIONS[direction]}"
+    scene.note(f"{faults.state().lanes_struck} of {lanes} lanes were struck")
+    faults.heal()
