@@ -86,8 +86,8 @@ FLAGS = (
     Flag("--require-tls", "do not start without certificates"),
     Flag(
         "--fault-injection",
-        "for tests only: make a Unix socket there by which this server's disk, clock and interpreter can be made to "
-        "fail; only with an address of loopback",
+        "for tests only: make a Unix socket there by which this server's disk, clock, lanes and interpreter can be "
+        "made to fail; only with an address of loopback",
         flags.path,
         metavar="SOCKET",
     ),

@@ -80,8 +80,8 @@ class NodeConfig:
     require_tls: bool = False
     """Do not start without."""
     fault_injection: str = ""
-    """Path of a Unix socket on which whoever may open it makes this server's disk, clock and interpreter fail. For
-    tests of the whole system only; refused unless the server binds loopback, and shown in its status."""
+    """Path of a Unix socket on which whoever may open it makes this server's disk, clock, lanes and interpreter fail.
+    For tests of the whole system only; refused unless the server binds loopback, and shown in its status."""
     heartbeat_ms: int = 50
     election_timeout_ms: int = 300
     """A follower that hears nothing for this long, and a random part of its spread more, campaigns."""
