@@ -12,8 +12,10 @@ import socket
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, TypeAlias, cast
+
+from paramserver.consensus.core.dataclass import dataclass
 
 Secure: TypeAlias = Callable[[socket.socket], Awaitable[socket.socket]]
 
