@@ -4,6 +4,8 @@ bug back (see tests/mutations/README.md), `--rewrite-scenarios` writes golden te
 import gc
 import signal
 import traceback
+from collections.abc import Iterator
+from contextlib import closing
 from types import FrameType
 
 import pytest
@@ -15,8 +17,10 @@ from paramserver.cli.blas import one_thread
 # four times the CPU time of the one that computes.
 one_thread()
 
+from paramserver.lab import processes  # noqa: E402
 from paramserver.lab.patience import Patience  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
+from tests.process.forks import Forks  # noqa: E402
 
 LOOK_S = 2.0
 """How often to look whether a test's time is over."""
@@ -34,6 +38,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite-scenarios", action="store_true", help="write what the scripts of tests/scenarios print into them"
     )
+    parser.addoption("--no-forks", action="store_true", help="start each server and worker in a new interpreter")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -50,6 +55,14 @@ def pytest_configure(config: pytest.Config) -> None:
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
     mutation.install(patch)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def forked_children(request: pytest.FixtureRequest) -> Iterator[None]:
+    with closing(Forks()) as forks, pytest.MonkeyPatch.context() as patch:
+        if not request.config.getoption("--no-forks"):
+            patch.setattr(processes, "spawn", forks.spawn)
+        yield
 
 
 def pytest_collection_finish() -> None:

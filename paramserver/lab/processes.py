@@ -17,6 +17,7 @@ import time
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import BinaryIO, Protocol
 
 from paramserver.lab.errors import Died, NotReady
 from paramserver.lab.patience import LOOK_S, Patience
@@ -63,6 +64,30 @@ def completed(command: Sequence[str], timeout_s: float, folder: Path | None = No
                     raise
 
 
+class Process(Protocol):
+    """What `Child` uses of a `subprocess.Popen`."""
+
+    pid: int
+
+    def poll(self) -> int | None: ...
+
+    def wait(self) -> int: ...
+
+    def send_signal(self, number: int, /) -> None: ...
+
+
+def spawn(command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
+    """Start a command that writes to the log. `environment`: in addition to that of this process."""
+    return subprocess.Popen(
+        tied(command),
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=subprocess.STDOUT,
+        env={**os.environ, "PYTHONUNBUFFERED": "1", **environment},
+        start_new_session=True,  # Ctrl-C reaches only this process, which ends its children in order
+    )
+
+
 _living: weakref.WeakSet[Child] = weakref.WeakSet()
 
 
@@ -78,7 +103,7 @@ class Child:
         self.started_s = 0.0
         """`time.monotonic()` of the latest start."""
         self._environment = dict(environment or {})
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Process | None = None
         self._log_start = 0
 
     # --- state
@@ -116,21 +141,13 @@ class Child:
         if self.running:
             raise ValueError(f"{self.name} runs already")
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        environment = {**os.environ, "PYTHONUNBUFFERED": "1", **self._environment}
         with self.log.open("ab") as log:
             self._log_start = log.tell()
             self.started_s = time.monotonic()
             # Ctrl-C is held back until the child is registered: otherwise only the kernel would end it.
             before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             try:
-                self._process = subprocess.Popen(
-                    tied(self.command),
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=subprocess.STDOUT,
-                    env=environment,
-                    start_new_session=True,  # Ctrl-C reaches only this process, which ends its children in order
-                )
+                self._process = spawn(self.command, log, self._environment)
                 _living.add(self)
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, before)
@@ -139,7 +156,7 @@ class Child:
         """kill -9, and reap. Returns the time (`time.monotonic()`) of the signal."""
         at_s = time.monotonic()
         if self._process is not None:
-            self._process.kill()
+            self._process.send_signal(signal.SIGKILL)
             self._process.wait()
         return at_s
 

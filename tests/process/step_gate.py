@@ -1,6 +1,6 @@
 """Keeps a program that trains from running ahead of its test, however fast the one is and however slow the other.
 
-    python step_gate.py FOLDER (-m MODULE | SCRIPT) ARGUMENT ...
+    python -m tests.process.step_gate FOLDER (-m MODULE | SCRIPT) ARGUMENT ...
 
 runs the program as it is, but each push waits until the test has allowed its step or round. To the servers that is a
 worker which computes for long: it keeps its lease. Must not know: what is trained.
@@ -33,7 +33,7 @@ class StepGate:
 
     def command(self, command: Sequence[str]) -> list[str]:
         """That command line of Python, behind this gate."""
-        return [command[0], __file__, str(self._folder), *command[1:]]
+        return [command[0], "-m", __name__, str(self._folder), *command[1:]]
 
     def allow(self, steps: int) -> None:
         self.allowed = max(self.allowed, steps)

@@ -1,0 +1,80 @@
+"""A process that imports the product once, and forks to run `python -m MODULE ...` for each request. See `forks.py`.
+
+Its standard input is a socket. A request is a JSON object with two descriptors: the log, and a socket on which the new
+process sends its id and its parent later sends the exit status. Each process here is killed when its parent ends.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import importlib
+import json
+import os
+import runpy
+import signal
+import socket
+import sys
+from typing import Any
+
+IMPORTS = (
+    "paramserver.worker.reference.train",  # first, as it configures gRPC
+    "paramserver.server.process",
+    "paramserver.cli.entry",
+    "paramserver.cli.server",
+    "paramserver.cli.worker",
+)
+REQUEST_BYTES_MAX = 1 << 20
+PR_SET_PDEATHSIG = 1
+
+
+def fork() -> int:
+    parent = os.getpid()
+    child = os.fork()
+    if not child:
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(1)
+    return child
+
+
+def serve() -> tuple[dict[str, Any], int, int]:
+    """Returns in a new process for each request, with the request and its descriptors."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # so the kernel reaps
+    with socket.socket(fileno=os.dup(0)) as requests:
+        while True:
+            request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 2)
+            if not request:
+                sys.exit(0)
+            log, reports = descriptors
+            if not fork():
+                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                return json.loads(request), log, reports
+            os.close(log)
+            os.close(reports)
+
+
+def run(request: dict[str, Any], log: int, reports: int) -> None:
+    if child := fork():
+        try:
+            os.write(reports, b"%d" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+        finally:
+            os._exit(0)
+    os.setsid()
+    nothing = os.open(os.devnull, os.O_RDONLY)
+    for standard, descriptor in enumerate((nothing, log, log)):
+        os.dup2(descriptor, standard)
+    os.write(reports, b"%d" % os.getpid())
+    for descriptor in (nothing, log, reports):
+        os.close(descriptor)
+    os.environ.update(request["environment"])
+    sys.argv = request["words"]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    for name in IMPORTS:
+        importlib.import_module(name)
+    assert len(os.listdir("/proc/self/task")) == 1, "an import started a thread, which no fork would have"
+    gc.freeze()  # or each collection would copy the pages that forks share
+    run(*serve())

@@ -1,0 +1,109 @@
+"""Starts the harness's servers and workers as forks of a process that has imported them (`fork_server.py`).
+
+Tests start hundreds, and imports are most of what a start costs. A fork runs the same command line, and has its own
+signals, log and exit status. Other programs, and those with an environment of their own, are executed as usual.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import weakref
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import BinaryIO
+
+from paramserver.lab.chaos.reference import ONE_THREAD
+from paramserver.lab.processes import Process, spawn, tied
+
+ROOT = Path(__file__).resolve().parents[2]
+MODULES = ("paramserver", "tests.process.")
+"""How the names of modules begin that are run in forks."""
+READ_LATE = ("PARAMSERVER_", "PYTEST_")
+"""How variables begin that no import reads. Forks of one fork server differ only in these."""
+HASH_SEEDS = 2
+"""So many fork servers take turns, so that the replicas of a cluster do not all hash strings alike."""
+
+
+class Fork:
+    """A `Process` whose id, and then whose exit status, come on a socket."""
+
+    def __init__(self, reports: socket.socket) -> None:
+        self._reports = reports
+        self._close = weakref.finalize(self, reports.close)
+        self._close.atexit = False  # at exit the harness still waits for its children
+        self._lock = threading.Lock()
+        self._code: int | None = None
+        said = reports.recv(32)
+        assert said, "the fork server has ended: see its standard error"
+        self.pid = int(said)
+
+    def poll(self) -> int | None:
+        with self._lock, contextlib.suppress(BlockingIOError):
+            if self._code is None:
+                # Without a report the fork server has ended, which kills its forks.
+                self._code = int(self._reports.recv(32, socket.MSG_DONTWAIT) or -signal.SIGKILL)
+        return self._code
+
+    def wait(self) -> int:
+        ready = select.poll()
+        ready.register(self._reports, select.POLLIN)
+        while (code := self.poll()) is None:
+            ready.poll()
+        return code
+
+    def send_signal(self, number: int, /) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+
+class ForkServer:
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            command = tied([sys.executable, "-u", "-m", "tests.process.fork_server"])
+            self._process = subprocess.Popen(command, stdin=theirs, env=environment, start_new_session=True)
+
+    def fork(self, words: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Fork:
+        request = json.dumps({"words": words, "environment": environment}).encode()
+        reports, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            socket.send_fds(self._requests, [request], [log.fileno(), theirs.fileno()])
+        return Fork(reports)
+
+    def close(self) -> None:
+        self._requests.close()
+        self._process.kill()
+        self._process.wait()
+
+
+class Forks:
+    def __init__(self) -> None:
+        self._servers: dict[object, ForkServer] = {}
+        self._started = 0
+
+    def spawn(self, command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
+        """In place of `paramserver.lab.processes.spawn`."""
+        ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
+        if not ours or environment or Path.cwd() != ROOT:
+            return spawn(command, log, environment)
+        # Threads of BLAS would not survive the fork.
+        early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD
+        late = {name: value for name, value in os.environ.items() if name.startswith(READ_LATE)}
+        self._started += 1
+        key = (frozenset(early.items()), self._started % HASH_SEEDS)
+        if key not in self._servers:
+            self._servers[key] = ForkServer(early)
+        return self._servers[key].fork(command[2:], log, late)
+
+    def close(self) -> None:
+        for server in self._servers.values():
+            server.close()
