@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from pathlib import Path
 
 LOOK_S = 0.25
 """How often to ask the kernel: there may be hundreds of threads."""
@@ -50,8 +49,17 @@ def queued_s() -> dict[str, float]:
         except OSError:  # it has ended
             continue
         for thread in threads:
-            place = Path("/proc", process, "task", thread)
+            place = f"/proc/{process}/task/{thread}"
             with contextlib.suppress(OSError, IndexError):
-                found[thread] = int((place / "schedstat").read_text().split()[1]) / 1e9
-                processes += (place / "children").read_text().split()
+                found[thread] = int(_words(f"{place}/schedstat")[1]) / 1e9
+                processes += _words(f"{place}/children")
     return found
+
+
+def _words(path: str) -> list[str]:
+    """Of a short file. Hundreds are read several times a second, and a file object would cost most of that time."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, 4096).decode().split()
+    finally:
+        os.close(descriptor)
