@@ -18,7 +18,7 @@ and between two starts of a replica neither its term nor its commit index ever f
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import field
 from typing import Protocol, TypeAlias
 
@@ -103,7 +103,10 @@ class SafetyChecker:
 
     def check(self, replicas: Iterable[Replica]) -> None:
         """Compare all replicas that run now with what was seen before."""
-        pictures = [(replica, replica.status()) for replica in replicas]
+        self.check_pictures([(replica, replica.status()) for replica in replicas])
+
+    def check_pictures(self, pictures: Sequence[tuple[Replica, Status]]) -> None:
+        """As `check`, for a caller that has each replica's present status already."""
         for replica, status in pictures:
             seen = self._seen.setdefault(replica.replica, _Seen())
             self._check_monotonic(replica, status, seen)

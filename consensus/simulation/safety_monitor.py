@@ -127,7 +127,7 @@ class SafetyMonitor:
         if group not in self._checkers:
             self._checkers[group] = SafetyChecker(group)
         try:
-            self._checkers[group].check((replica,))
+            self._checkers[group].check_pictures([(replica, status)])
         except InvariantViolated as error:
             raise Violated(str(error)) from error
         if status.configuration is not None:
@@ -160,10 +160,11 @@ class SafetyMonitor:
                 continue
             self._matched[key] = (status.term, index)
             peer, durable, entry = self._peer(group, replica), self._durable(group, replica), leader.entry(index)
-            if peer is None or durable is None or entry is None or peer.status().term > status.term:
+            if peer is None or durable is None or entry is None:
                 continue
             held = peer.entry(index)
-            if not durable.holds(index, entry.term) or (held is not None and held.term != entry.term):
+            lacks = not durable.holds(index, entry.term) or (held is not None and held.term != entry.term)
+            if lacks and peer.status().term <= status.term:
                 raise Violated(
                     f"group {group}, leader {leader.replica} of term {status.term}: counts entry {index} of term "
                     f"{entry.term} as held by replica {replica}, which does not hold it durably"

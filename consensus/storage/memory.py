@@ -50,6 +50,16 @@ class FaultPlan:
     fired: bool = False
 
 
+def _put(content: bytearray, data: bytes | memoryview, offset: int) -> None:
+    """Write with one copy: an assignment to a slice of the bytearray itself would make two."""
+    if offset == len(content):
+        content += data
+        return
+    end = offset + len(data)
+    content += bytes(max(0, end - len(content)))
+    memoryview(content)[offset:end] = data
+
+
 @dataclass(slots=True)
 class _Inode:
     volatile: bytearray = field(default_factory=bytearray)
@@ -58,16 +68,12 @@ class _Inode:
     """Ranges [start, end) written since the last sync, in order."""
 
     def write(self, data: bytes, offset: int) -> None:
-        end = offset + len(data)
-        if end > len(self.volatile):
-            self.volatile.extend(bytes(end - len(self.volatile)))
-        self.volatile[offset:end] = data
-        self.dirty.append((offset, end))
+        _put(self.volatile, data, offset)
+        self.dirty.append((offset, offset + len(data)))
 
     def flush(self, start: int, end: int) -> None:
-        if end > len(self.durable):
-            self.durable.extend(bytes(end - len(self.durable)))
-        self.durable[start:end] = self.volatile[start:end]
+        with memoryview(self.volatile) as written:
+            _put(self.durable, written[start:end], start)
 
     def sync(self) -> None:
         for start, end in self.dirty:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 
 from paramserver.lab import records
 from paramserver.lab.chaos import reference
@@ -26,6 +27,8 @@ AHEAD = 3
 """Gated workers may go so far beyond the step that is awaited, so that a fault meets steps that are under way."""
 CALM = ServerOptions(flags=(*SMALL.flags, "--election-timeout-ms=5000", "--heartbeat-ms=250", "--prefer-after-ms=0"))
 """Leaders stay though a process or a disk stalls for seconds. A killed one is noticed by its closed connections."""
+
+faultless_digest = cache(reference.whole_digest)
 
 
 def start_gated(cluster: Cluster, gate: StepGate, options: WorkerOptions) -> None:
@@ -108,5 +111,5 @@ class Training:
         self.release()
         self._cluster.await_workers(RUN_TIMEOUT_S)
         ends = [records.read(worker.record, rank).end for rank, worker in self._cluster.workers.items()]
-        expected = reference.whole_digest(SEED, RANKS, self.steps, self._network)
+        expected = faultless_digest(SEED, RANKS, self.steps, self._network)
         assert [end and end.digest for end in ends] == [expected] * RANKS

@@ -8,12 +8,13 @@ from random import Random
 import pytest
 
 from paramserver.consensus.runtime.interface import Applied
+from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.cluster import Cluster, SimulationOptions
 from paramserver.consensus.simulation.faults import Fault, FaultKind
 from paramserver.consensus.simulation.load import CountingListener, LedgerLoad
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.report import Report
-from paramserver.consensus.simulation.run import run_seed
+from paramserver.consensus.simulation.run import run_case
 from paramserver.consensus.simulation.schedule import MS
 
 FINE = Profile()
@@ -56,7 +57,8 @@ class Watch:
         self.led.clear()
         self.applied.clear()
         options = SimulationOptions(load_ms=clients_ms, heal_some=False)
-        report = run_seed(seed, plan=plan, profile=profile, size=(3, 1, 3), options=options)
+        case = Case(seed=seed, nodes=3, groups=1, replicas=3, clients=3, profile=profile, plan=plan, options=options)
+        report = run_case(case)
         report.raise_if_failed()
         return report
 

@@ -143,7 +143,7 @@ class World:
         self.lost: Exception | None = None
         """Raised by every call from now on."""
         self._faults: dict[str, list[tuple[int, Exception]]] = {}
-        self._gone: list[Any] = []
+        self._gone: list[tuple[int, np.ndarray]] = []
         """Memory that was let go: kept, so that reading it is no crash of the tests, and spoiled."""
         self._pointers = itertools.count(0x1000)
         self.queues: dict[int, Queue] = {}
@@ -226,7 +226,7 @@ class World:
         with self.lock:
             self.used -= size
         content.fill(SPOILED)
-        self._gone.append(content)
+        self._gone.append((content.ctypes.data, content))
 
     def pin(self, size: int) -> Any:
         """A buffer that copies know by its address, as a device does, and do not keep alive."""
@@ -240,11 +240,11 @@ class World:
     def _unpinned(self, place: tuple[int, int], room: np.ndarray) -> None:
         self.pinned.remove(place)
         room.fill(SPOILED)
-        self._gone.append(room)
+        self._gone.append((room.ctypes.data, room))
 
     def is_gone(self, address: int) -> bool:
         """It is of memory that was let go."""
-        return any(0 <= address - one.ctypes.data < one.nbytes for one in self._gone)
+        return any(0 <= address - start < one.nbytes for start, one in self._gone)
 
     def is_pinned(self, array: np.ndarray) -> bool:
         at = array.ctypes.data
