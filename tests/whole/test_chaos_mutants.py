@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from tests.mutations.servers import BROKEN, Broken, found, run
 
-SEEDS = 4
-"""On a busy machine a fault may miss the moment in which the bug shows: then the next seed has its turn."""
+ATTEMPTS = 6
+"""On a busy machine a fault may miss the moment in which the bug shows. The seed stays: others draw faults in which it
+never shows."""
 
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("broken", BROKEN, ids=lambda broken: broken.mutation)
 def test_a_broken_server_is_caught(broken: Broken) -> None:
     problems: list[str] = []
-    for more in range(SEEDS):
-        result = run(replace(broken, seed=broken.seed + more))
+    for _ in range(ATTEMPTS):
+        result = run(broken)
         if found(broken, result):
             assert not result.passed
             return
