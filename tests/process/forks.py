@@ -37,8 +37,7 @@ class Fork:
 
     def __init__(self, reports: socket.socket) -> None:
         self._reports = reports
-        self._close = weakref.finalize(self, reports.close)
-        self._close.atexit = False  # at exit the harness still waits for its children
+        weakref.finalize(self, reports.close).atexit = False  # at exit the harness still waits for its children
         self._lock = threading.Lock()
         self._code: int | None = None
         said = reports.recv(32)
@@ -93,7 +92,8 @@ class Forks:
     def spawn(self, command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
         """In place of `paramserver.lab.processes.spawn`."""
         ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
-        if not ours or environment or Path.cwd() != ROOT:
+        usual = environment.items() <= ONE_THREAD.items()
+        if not ours or not usual or Path.cwd() != ROOT:
             return spawn(command, log, environment)
         # Threads of BLAS would not survive the fork.
         early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD

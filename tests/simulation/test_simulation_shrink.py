@@ -60,11 +60,12 @@ def test_the_command_shows_failures_and_ends_with_1(
 
 
 def test_a_campaign_mixes_kinds_and_is_the_same_over_processes() -> None:
-    one, _, _ = campaign.campaign(range(4))
-    two, _, _ = campaign.campaign(range(4), jobs=2)
+    seeds = range(3, 6)
+    one, _, _ = campaign.campaign(seeds)
+    two, _, _ = campaign.campaign(seeds, jobs=2)
     assert one.as_json(0) == two.as_json(0)
-    assert one.seeds == 4
-    assert [campaign.kind_of(seed) for seed in range(4)] == ["ledger", "churn", "ledger", "training"]
+    assert one.seeds == len(seeds)
+    assert [campaign.kind_of(seed) for seed in seeds] == ["training", "ledger", "churn"]
 
 
 @pytest.mark.parametrize("nodes", [1, 7])

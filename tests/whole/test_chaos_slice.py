@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.cli import main
 from paramserver.lab.chaos.result import from_json
 from paramserver.lab.chaos.suites import SLICE
 from paramserver.lab.processes import tied
@@ -67,14 +68,14 @@ def test_the_slice_loses_doubles_and_hangs_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(180)
-def test_workers_of_an_elastic_model_die_for_good_and_come(tmp_path: Path) -> None:
+def test_workers_of_an_elastic_model_die_for_good_and_come(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kinds = ("kill_worker_for_good", "join_worker")
     plan = tmp_path / "plan.json"
     plan.write_text(json.dumps({**PLAN, **SLOWLY, "faults": [{"kind": kind} for kind in kinds]}))
-    command = (sys.executable, "-m", "paramserver", "chaos", "run", "--plan", str(plan), "--seed", "1", "--json")
-    done = subprocess.run(tied(command), capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr[-3000:]
-    last = json.loads(done.stdout.splitlines()[-1])
+    code = main(["chaos", "run", "--plan", str(plan), "--seed", "1", "--json"])
+    out, err = capsys.readouterr()
+    assert code == 0, err[-3000:]
+    last = json.loads(out.splitlines()[-1])
     assert (last["faults"], last["invalid"], last["hangs"]) == (2, 0, 0)
     assert {kind: last["stall_ms"][kind]["n"] for kind in kinds} == dict.fromkeys(kinds, 1)
 

@@ -1,0 +1,53 @@
+"""A fork must look to the tests as a new interpreter does."""
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from paramserver.lab import processes
+from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
+from paramserver.lab.processes import Child
+from tests.process.forks import ROOT, Forks
+from tests.process.small import SMALL
+
+
+@pytest.fixture
+def forks(monkeypatch: pytest.MonkeyPatch) -> Iterator[Forks]:
+    monkeypatch.chdir(ROOT)
+    with closing(Forks()) as forks:
+        monkeypatch.setattr(processes, "spawn", forks.spawn)
+        yield forks
+
+
+@pytest.mark.usefixtures("forks")
+def test_each_fork_has_the_environment_output_and_exit_code_of_its_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = [*PARAMSERVER, "server", "--node=1", "--members=1=127.0.0.1:1", "--data-dir=data", "--check-config"]
+    child = Child("check", command, tmp_path / "check.log")
+    monkeypatch.setenv("PARAMSERVER_HEARTBEAT_MS", "often")
+    child.start()
+    assert child.wait(60) == 2
+    assert child.output() == processes.completed(command, 60).stderr
+    monkeypatch.delenv("PARAMSERVER_HEARTBEAT_MS")
+    for _ in range(2):
+        child.start()
+        assert child.wait(60) == 0
+
+
+def test_a_fork_ends_by_signals_and_with_its_fork_server(forks: Forks, tmp_path: Path) -> None:
+    with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
+        server = cluster.servers[1]
+        assert "fork_server" in Path(f"/proc/{server.pid}/cmdline").read_text()
+        server.interrupt()
+        assert server.wait(60) == 0
+        cluster.start()
+        os.kill(server.pid, signal.SIGUSR2)
+        assert server.wait(60) == -signal.SIGUSR2
+        cluster.start()
+        forks.close()
+        wait_for(lambda: not os.path.exists(f"/proc/{server.pid}/exe"), "the fork's end")
