@@ -50,4 +50,4 @@ def test_a_fork_ends_by_signals_and_with_its_fork_server(forks: Forks, tmp_path:
         assert server.wait(60) == -signal.SIGUSR2
         cluster.start()
         forks.close()
-        wait_for(lambda: not os.path.exists(f"/proc/{server.pid}/exe"), "the fork's end")
+        wait_for(lambda: not os.path.exists(f"/proc/{server.pid}/exe"), "the fork's end", 30)
