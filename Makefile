@@ -25,11 +25,13 @@ help: ## What there is to make
 .PHONY: install
 install: $(STAMP) ## Set up .venv with all that demo, tests and benchmarks need
 
+# pip would spend half its time compiling modules that nothing imports. The import compiles what servers and workers need.
 $(STAMP): pyproject.toml
-	@tools/venv.sh $(PYTHON) .venv pyproject.toml -e '.[dev]'
+	@tools/venv.sh $(PYTHON) .venv pyproject.toml --no-compile -e '.[dev]'
+	@$(BIN)/python -c 'import paramserver.server.process, paramserver.worker.reference.train, numpy.random, rich.live'
 
 $(PROTOC_STAMP): tools/protoc-requirements.txt
-	@tools/venv.sh $(PYTHON) .venv-protoc tools/protoc-requirements.txt -r tools/protoc-requirements.txt
+	@tools/venv.sh $(PYTHON) .venv-protoc tools/protoc-requirements.txt --no-compile -r tools/protoc-requirements.txt
 
 .PHONY: install-peers
 install-peers: install $(PEERS_STAMP) ## Set up .venv-peers with what benchmarks compare against
