@@ -24,10 +24,12 @@ from paramserver.lab.chaos.reference import ONE_THREAD
 from paramserver.lab.processes import Process, spawn, tied
 
 ROOT = Path(__file__).resolve().parents[2]
-MODULES = ("paramserver", "tests.process.")
+MODULES = ("paramserver", "benchmarks.", "tests.process.")
 """How the names of modules begin that are run in forks."""
 READ_LATE = ("PARAMSERVER_", "PYTEST_")
 """How variables begin that no import reads. Forks of one fork server differ only in these."""
+USUAL = {**ONE_THREAD, "PYTHONPATH": str(ROOT)}
+"""What a command may ask of its environment, because it holds for every fork."""
 HASH_SEEDS = 2
 """So many fork servers take turns, so that the replicas of a cluster do not all hash strings alike."""
 
@@ -92,7 +94,7 @@ class Forks:
     def spawn(self, command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
         """In place of `paramserver.lab.processes.spawn`."""
         ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
-        usual = environment.items() <= ONE_THREAD.items()
+        usual = environment.items() <= USUAL.items()
         if not ours or not usual or Path.cwd() != ROOT:
             return spawn(command, log, environment)
         # Threads of BLAS would not survive the fork.
