@@ -19,6 +19,7 @@ one_thread()
 
 from paramserver.lab import processes  # noqa: E402
 from paramserver.lab.patience import Patience  # noqa: E402
+from paramserver.lab.processes import spawn  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
@@ -63,6 +64,12 @@ def forked_children(request: pytest.FixtureRequest) -> Iterator[None]:
         if not request.config.getoption("--no-forks"):
             patch.setattr(processes, "spawn", forks.spawn)
         yield
+
+
+@pytest.fixture
+def no_forks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests of what a fork does differently: its imports, resident memory and garbage collection."""
+    monkeypatch.setattr(processes, "spawn", spawn)
 
 
 def pytest_collection_finish() -> None:

@@ -29,7 +29,7 @@ MODULES = ("paramserver", "benchmarks.", "tests.process.")
 READ_LATE = ("PARAMSERVER_", "PYTEST_")
 """How variables begin that no import reads. Forks of one fork server differ only in these."""
 USUAL = {**ONE_THREAD, "PYTHONPATH": str(ROOT)}
-"""What a command may ask of its environment, because it holds for every fork."""
+"""What a command may ask of its environment, because every fork has one thread of BLAS and imports from the root."""
 HASH_SEEDS = 2
 """So many fork servers take turns, so that the replicas of a cluster do not all hash strings alike."""
 
@@ -73,6 +73,10 @@ class ForkServer:
             command = tied([sys.executable, "-u", "-m", "tests.process.fork_server"])
             self._process = subprocess.Popen(command, stdin=theirs, env=environment, start_new_session=True)
 
+    @property
+    def running(self) -> bool:
+        return self._process.poll() is None
+
     def fork(self, words: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Fork:
         request = json.dumps({"words": words, "environment": environment}).encode()
         reports, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -95,14 +99,15 @@ class Forks:
         """In place of `paramserver.lab.processes.spawn`."""
         ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
         usual = environment.items() <= USUAL.items()
-        if not ours or not usual or Path.cwd() != ROOT:
+        lasting = threading.current_thread() is threading.main_thread()  # a fork server ends with its parent thread
+        if not (ours and usual and lasting) or Path.cwd() != ROOT:
             return spawn(command, log, environment)
         # Threads of BLAS would not survive the fork.
         early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD
         late = {name: value for name, value in os.environ.items() if name.startswith(READ_LATE)}
         self._started += 1
         key = (frozenset(early.items()), self._started % HASH_SEEDS)
-        if key not in self._servers:
+        if key not in self._servers or not self._servers[key].running:
             self._servers[key] = ForkServer(early)
         return self._servers[key].fork(command[2:], log, late)
 

@@ -3,6 +3,7 @@
 import os
 import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -51,3 +52,17 @@ def test_a_fork_ends_by_signals_and_with_its_fork_server(forks: Forks, tmp_path:
         cluster.start()
         forks.close()
         wait_for(lambda: not os.path.exists(f"/proc/{server.pid}/exe"), "the fork's end", 30)
+
+
+def test_neither_a_thread_nor_a_fork_server_that_ended_fails_later_starts(forks: Forks, tmp_path: Path) -> None:
+    child = Child("help", [*PARAMSERVER, "--help"], tmp_path / "help.log")
+
+    def run() -> int:
+        child.start()
+        return child.wait(60)
+
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(run).result() == 0
+    assert [run(), run()] == [0, 0]
+    forks.close()
+    assert run() == 0

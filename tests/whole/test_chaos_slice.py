@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -72,7 +73,8 @@ def test_workers_of_an_elastic_model_die_for_good_and_come(tmp_path: Path, capsy
     kinds = ("kill_worker_for_good", "join_worker")
     plan = tmp_path / "plan.json"
     plan.write_text(json.dumps({**PLAN, **SLOWLY, "faults": [{"kind": kind} for kind in kinds]}))
-    code = main(["chaos", "run", "--plan", str(plan), "--seed", "1", "--json"])
+    with patch.dict(os.environ):
+        code = main(["chaos", "run", "--plan", str(plan), "--seed", "1", "--json"])
     out, err = capsys.readouterr()
     assert code == 0, err[-3000:]
     last = json.loads(out.splitlines()[-1])

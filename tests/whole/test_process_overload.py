@@ -34,6 +34,7 @@ READS_NOTHING_AHEAD = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.usefixtures("no_forks")
 def test_fault_26_ten_times_the_load_is_shed_with_a_time_to_retry_and_costs_no_leader(tmp_path: Path) -> None:
     """All pulls are of one model, whose blocks are hot."""
     result = overload.run(overload.parsed(["--quick", "--hot", "--out", str(tmp_path / "overload.json")]))
@@ -78,6 +79,7 @@ def test_fault_29_after_an_outage_workers_come_back_without_a_storm(tmp_path: Pa
         assert not [name for name in after if name.startswith("failed_")]
 
 
+@pytest.mark.usefixtures("no_forks")
 def test_the_load_of_a_fault_run_is_ready_soon_beside_other_work(impatient: Cluster) -> None:
     """At the lowest priority it would get a sixtieth of this CPU, and not be ready for minutes."""
     cpu = {min(os.sched_getaffinity(0))}
