@@ -58,7 +58,7 @@ format: install ## Let ruff format and repair what it can
 	$(BIN)/ruff format .
 
 .PHONY: test
-test: install $(PROTOC_STAMP) ## Lint and every test (about 12 minutes on two cores)
+test: install $(PROTOC_STAMP) ## Lint and every test (about 9 minutes on two cores)
 	@tools/test.sh
 
 $(JAX_STAMP): tools/jax-requirements.txt
