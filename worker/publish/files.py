@@ -110,20 +110,25 @@ class Mirror:
 
     def _drop_older(self, newest: Path) -> None:
         """By when they were written: after a cluster was made anew, numbers begin anew, too."""
-        versions = [one for one in self._folder.iterdir() if _VERSION.fullmatch(one.name) and one != newest]
-        versions.sort(key=_age)
-        unfinished = self._folder.glob(f"{UNFINISHED}.*")  # of a process that was killed
-        for one in (*versions[: -(self._keep - 1) or None], *unfinished):
+        ages = {one: age for one in self._folder.iterdir() if one != newest and (age := _age(one)) is not None}
+        for one in sorted(ages, key=ages.__getitem__)[: -(self._keep - 1) or None]:
+            # Half removed under its own name, it could not be told from somebody else's folder.
+            with contextlib.suppress(OSError):
+                one.replace(self._folder / f"{UNFINISHED}.{one.name}")
+        for one in self._folder.glob(f"{UNFINISHED}.*"):  # also those of a process that was killed
             shutil.rmtree(one, ignore_errors=True)
 
 
-def _age(version: Path) -> tuple[int, ...]:
-    """Less for older ones."""
-    try:
-        written_ns = (version / ABOUT).stat().st_mtime_ns
-    except OSError:
-        written_ns = 0
-    return written_ns, *map(int, version.name.split("-")[:2])
+def _age(folder: Path) -> tuple[int, ...] | None:
+    """Less for older versions. None: no mirror wrote it. The name is not enough to tell: a month is called 2024-11."""
+    if not _VERSION.fullmatch(folder.name) or folder.is_symlink():
+        return None
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        about = json.loads((folder / ABOUT).read_text())
+        place = f"{about['epoch']}-{about['version']}"
+        if folder.name in (place, f"{place}-{about['digest'][:8]}"):
+            return (folder / ABOUT).stat().st_mtime_ns, *map(int, place.split("-"))
+    return None
 
 
 def _write_durably(path: Path, contents: bytes | memoryview) -> None:

@@ -53,6 +53,20 @@ def test_the_last_versions_are_kept_and_nothing_that_was_left_unfinished(tmp_pat
     assert sorted(one.name for one in tmp_path.iterdir()) == ["1-0", "1-1", "latest", "mine"]
 
 
+@pytest.mark.parametrize("about", [None, "", "[]", '{"epoch": 1, "version": 2, "digest": "a"}'])
+def test_folders_of_others_stay_although_they_are_named_like_versions(tmp_path: Path, about: str | None) -> None:
+    theirs = [tmp_path / name for name in ("2024-01", "2024-11", "2024-12-20241224", "1-1")]
+    for folder in theirs:
+        folder.mkdir()
+        (folder / "notes").write_text("mine")
+        if about is not None:
+            (folder / "version.json").write_text(about)
+    for version in range(3):
+        Mirror(tmp_path, keep=1).put(weights(version, version))
+    assert sorted(tmp_path.iterdir()) == sorted([*theirs, tmp_path / "1-2", tmp_path / "latest"])
+    assert all((folder / "notes").read_text() == "mine" for folder in theirs)
+
+
 def test_a_type_that_is_not_published_is_named_and_no_damage(tmp_path: Path) -> None:
     text = json.dumps({"scale": {"dtype": "F8_E8M0", "shape": [4], "data_offsets": [0, 4]}}).encode()
     (tmp_path / "w.safetensors").write_bytes(len(text).to_bytes(8, "little") + text + bytes(4))
