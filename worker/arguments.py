@@ -76,6 +76,8 @@ def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], in
 def check_rank(rank: object, model: ModelSpec | None) -> None:
     """Check a rank of that model, or of one that is not known yet. Raises InvalidArgument."""
     ranks = RANKS_MAX if model is None else model.ranks
+    if model is not None and model.mode is Mode.ROUNDS:
+        raise InvalidArgument(f"rank {rank} of a model that is trained in rounds", "join() takes a place")
     if rank == ANY_RANK:
         if model is not None and model.mode is Mode.FIXED:
             raise InvalidArgument(

@@ -52,7 +52,7 @@ from paramserver.worker.model_creation import ModelCreator
 from paramserver.worker.pull.replicas import PullPolicy, Replicas, checked_policy
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.initial_values import Initial, Initializer
-from paramserver.worker.spec import Mode, Shapes, Spec, check_name, codec_of, gradient_codec_of
+from paramserver.worker.spec import Mode, Shapes, Spec, check_name, check_trained, codec_of, gradient_codec_of
 from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, TIMEOUT_S, Budget, check_timeout
@@ -363,6 +363,7 @@ class Client(ModelAdmin):
                 described = await self._creator.opened(spec, name, initial, initializer, judged)
             else:
                 described = await self._catalogue.describe(name)
+                check_trained(described.spec)
                 if rank is not None:
                     check_rank(rank, described.spec)
                 described = await initializer.run(described, None)

@@ -54,8 +54,6 @@ class Model(ModelRounds):
     ) -> None:
         """`before`: the rank that this session had in an earlier process."""
         member = described.spec.mode is Mode.ROUNDS
-        if member and rank is not None:
-            raise InvalidArgument(f"rank {rank} of a model that is trained in rounds", "join() takes a place")
         self._engine = MemberEngine(model=described, **parts) if member else Engine(model=described, **parts)
         self._preparer = GradientPreparer(self._engine.layout, self._engine.codec, norms, frozen)
         self._parts = Parts(self._engine.layout)

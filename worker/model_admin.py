@@ -27,7 +27,7 @@ from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSu
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress, reporting
-from paramserver.worker.errors import FailedPrecondition, NotFound, SpecMismatch
+from paramserver.worker.errors import CheckpointError, FailedPrecondition, NotFound, SpecMismatch
 from paramserver.worker.futures import Future
 from paramserver.worker.model_creation import ModelCreator
 from paramserver.worker.pull.replicas import Replicas
@@ -101,8 +101,8 @@ class ModelAdmin:
 
         The servers keep that version until it was read, and training goes on. Only one save of a model is possible at a
         time. The whole state is in this process's memory until it is written. Raises NotFound, InvalidArgument (the
-        path; a safetensors file without that package), FailedPrecondition (a step that is past, another save under
-        way), CheckpointError (nothing could be written), DeadlineExceeded, Closed, Forked."""
+        path; a safetensors file without that package; a name of published weights), FailedPrecondition (a step that is
+        past, another save under way), CheckpointError (nothing could be written), DeadlineExceeded, Closed, Forked."""
         return self._calls.result(self._start_save(name, path, step, timeout, progress))
 
     def _start_save(
@@ -241,4 +241,10 @@ class ModelAdmin:
 
 
 def _read(path: Path) -> tuple[Checkpoint, int]:
-    return files.read(path), path.stat().st_size
+    checkpoint = files.read(path)
+    if checkpoint.spec.mode is Mode.PUBLISHED:  # loaded, it would take the place of all versions
+        raise CheckpointError(
+            f"{str(path)!r} was saved of the published name {checkpoint.spec.name!r}, and holds none of its weights",
+            "paramserver weights mirror and paramserver backup create write those to files",
+        )
+    return checkpoint, path.stat().st_size

@@ -3,7 +3,7 @@
 A model may be left without values because the client that was to send them failed. It must not keep its name from a
 model of another spec. A client that wants to create one takes the initialization lease, so that no other client can be
 sending values, deletes the empty model, and creates its own. That one has another id, so that values still on their way
-to the first never reach it.
+to the first never reach it. The same goes for a name whose publisher left without a version.
 
 Invariants: everything that can be checked without computing a value is checked before a model is created; a model that
 has values, or is being given them, is never deleted. Must not know: ranks, steps.
@@ -23,9 +23,11 @@ import numpy as np
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import Mode, ModelSpec, composed
+from paramserver.wire.versions import SEPARATOR
 from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.concurrency.user_threads import apart
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken, SpecMismatch
 from paramserver.worker.push.initial_values import Initial, Initializer, Replaced
 from paramserver.worker.spec import Spec
 
@@ -92,7 +94,11 @@ class ModelCreator:
             found = await self._catalogue.describe(name)
         except NotFound:
             return True
-        return found.spec == asked or (not found.open and not await self._removed(found))
+        if found.spec == asked:
+            return True
+        if found.spec.mode is Mode.PUBLISHED:
+            return await self._removed_unpublished(found)
+        return not found.open and not await self._removed(found)
 
     async def _refuse_unless_open(self, name: str, problem: InvalidArgument) -> None:
         """Raise `problem`, which is about initial values, unless the model is open already and does not need them."""
@@ -116,6 +122,8 @@ class ModelCreator:
                 if spec.any_blocks and found.spec == replace(asked, block_bytes=found.spec.block_bytes):
                     return found
                 if found.spec.mode is Mode.PUBLISHED:
+                    if await self._removed_unpublished(found):
+                        continue
                     command = _delete_command(asked.name, self._servers)
                     cause = f"the name {asked.name!r} belongs to published weights"
                     hint = f"choose another name; to free this one, which deletes all its versions: {command}"
@@ -148,6 +156,26 @@ class ModelCreator:
         except FailedPrecondition as error:
             return error.cause
         return ""
+
+    async def _removed_unpublished(self, found: Description) -> bool:
+        """Delete a published name that has neither a version nor a publisher. Returns whether it is gone."""
+        if not found.open:
+            return not await self._removed(found)
+        if found.published or found.ranks[0].held or SEPARATOR in found.spec.name:
+            return False
+        # Under the publisher's lease nobody else can publish a version between the look and the deletion.
+        lease = RankLease(self._catalogue, found, 0, changed=lambda: None, lost=lambda _: None)
+        try:
+            await lease.claim()
+            if (await self._catalogue.describe_again(found)).published:
+                await lease.release()
+                return False
+            await self._catalogue.delete(found, force=True)
+        except RankTaken:
+            return False
+        except NotFound:
+            pass  # another client did it
+        return True
 
 
 def _check(spec: ModelSpec, initial: Mapping[str, Any]) -> None:

@@ -213,6 +213,15 @@ def check_name(field: str, name: object) -> None:
         raise InvalidArgument(listed(problems))
 
 
+def check_trained(model: ModelSpec) -> None:
+    """Raises InvalidArgument for a published name: its own model holds a placeholder, not the weights."""
+    if model.mode is Kind.PUBLISHED:
+        raise InvalidArgument(
+            f"{model.name!r} is a name of published weights, not of a model that is trained",
+            "a Subscriber reads them; paramserver weights mirror and paramserver backup create write them to files",
+        )
+
+
 def check_mode(mode: object) -> None:
     """Raises InvalidArgument for anything but None and a mode."""
     if mode is not None and not isinstance(mode, Bsp | Rounds):

@@ -3,6 +3,7 @@ keep what they had."""
 
 from __future__ import annotations
 
+import asyncio
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,9 @@ import paramserver
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker import errors
+from paramserver.worker.checkpoint import files
+from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.cluster.rank_lease import RankLease
 
 FIRST: dict[str, Any] = {"w": np.ones((2, 3), np.float32), "b": np.zeros(3, np.float32)}
 
@@ -158,13 +162,90 @@ def test_a_model_that_never_got_values_leaves_its_name_to_a_publisher(client: pa
 
 
 def test_a_model_is_told_that_its_name_belongs_to_published_weights(client: paramserver.Client) -> None:
-    with paramserver.Publisher(client, "refused") as publisher, pytest.raises(errors.InvalidArgument):
-        publisher.publish({}, version=1)
-    with pytest.raises(errors.SpecMismatch, match="'refused' belongs to published weights") as caught:
-        trained(client, "refused")
+    with paramserver.Publisher(client, "taken") as publisher:
+        with pytest.raises(errors.SpecMismatch, match="'taken' belongs to published weights"):
+            trained(client, "taken")
+        publisher.publish(FIRST, version=1)
+    with pytest.raises(errors.SpecMismatch, match="'taken' belongs to published weights") as caught:
+        trained(client, "taken")
     assert "Sgd" not in str(caught.value)
     assert follow(caught.value.hint) == 0
-    assert trained(client, "refused").step == 0
+    assert trained(client, "taken").step == 0
+
+
+def test_a_publisher_that_left_without_a_version_leaves_its_name(client: paramserver.Client, tmp_path: Path) -> None:
+    for name in ("for a model", "for a file"):
+        with paramserver.Publisher(client, name) as publisher, pytest.raises(errors.InvalidArgument):
+            publisher.publish({}, version=1)
+    trained(client, "for a model").save(tmp_path / "saved.npz")
+    assert client.load(tmp_path / "saved.npz", name="for a file").step == 0
+
+
+def test_a_first_version_that_comes_while_the_name_is_freed_stays(
+    client: paramserver.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paramserver.Publisher(client, "late").close()
+    claim = RankLease.claim
+
+    def publish() -> None:
+        with paramserver.connect(client.nodes[1]) as other, paramserver.Publisher(other, "late") as publisher:
+            publisher.publish(FIRST, version=1)
+
+    async def claim_second(lease: RankLease) -> int:
+        monkeypatch.undo()
+        await asyncio.to_thread(publish)
+        return await claim(lease)
+
+    monkeypatch.setattr(RankLease, "claim", claim_second)
+    with pytest.raises(errors.SpecMismatch, match="'late' belongs to published weights"):
+        trained(client, "late")
+    assert paramserver.Subscriber(client, "late").pull().version == 1
+    assert not client.describe("late").ranks[0].held
+
+
+def test_a_rank_in_rounds_is_refused_before_the_name_is_taken(client: paramserver.Client) -> None:
+    with pytest.raises(errors.InvalidArgument, match="rank 0 of a model that is trained in rounds"):
+        client.model("rank", FIRST, optimizer=paramserver.sgd(1), mode=paramserver.rounds(), rank=0, initial=FIRST)
+    assert "rank" not in [model.name for model in client.models()]
+
+
+@pytest.mark.usefixtures("publisher")
+def test_a_published_name_is_neither_saved_nor_opened_as_a_model(client: paramserver.Client, tmp_path: Path) -> None:
+    for call in (lambda: client.save("policy", tmp_path / "policy.npz"), lambda: client.model("policy")):
+        with pytest.raises(errors.InvalidArgument, match=r"'policy' is a name of published weights.*weights mirror"):
+            call()
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_file_that_was_saved_of_a_published_name_replaces_no_versions(
+    client: paramserver.Client, tmp_path: Path
+) -> None:
+    with paramserver.Publisher(client, "kept") as publisher:
+        publisher.publish(FIRST, version=3)
+    placeholder = Checkpoint(
+        spec=client.describe("kept").spec,
+        step=0,
+        weights=np.zeros(1, np.float32),
+        slots=(),
+        scalars=np.empty((1, 0)),
+        rates=(),
+        origin="",
+    )
+    files.write(tmp_path / "kept.npz", placeholder)
+    with pytest.raises(errors.CheckpointError, match="holds none of its weights"):
+        client.load(tmp_path / "kept.npz")
+    assert paramserver.Subscriber(client, "kept").pull().version == 3
+
+
+def test_the_names_of_versions_are_explained(client: paramserver.Client) -> None:
+    trained(client, "named@1")
+    with paramserver.Publisher(client, "named") as publisher:
+        with pytest.raises(errors.SpecMismatch, match="a model is called 'named@1', and version 1 needs that name"):
+            publisher.publish(FIRST, version=1)
+        publisher.publish(FIRST, version=2)
+    with pytest.raises(errors.InvalidArgument, match=r"'named@2' holds the bytes of one version.*read 'named'"):
+        paramserver.Subscriber(client, "named@2").pull(timeout=5)
+    assert paramserver.Subscriber(client, "named@1").pull().version == 0
 
 
 @pytest.mark.parametrize("name", ["-x", "--help"])

@@ -24,6 +24,7 @@ from paramserver.worker.concurrency.tasks import beside
 from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller, Want
 from paramserver.worker.pull.replicas import Replicas
+from paramserver.worker.spec import check_trained
 from paramserver.worker.transport.network import Network
 
 SAVE_TIMEOUT_S = 600.0
@@ -70,6 +71,7 @@ class Saver:
         version is pinned. Has no time limit of its own: the caller cancels it. Raises FailedPrecondition when the pin's
         lease ended."""
         model = self.model = await self._catalogue.describe(name)
+        check_trained(model.spec)
         if not model.open:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until it was initialised")
         pin = await self._catalogue.pin(model, step)

@@ -170,8 +170,8 @@ class Publisher:
 
 
 def check_weights(weights: Mapping[str, Any], dtype: str | None) -> None:
-    """Refuse what `publish` would, before there is a publisher: the name that it publishes under stays, also without
-    versions. Raises InvalidArgument, NonFinite."""
+    """Refuse what `publish` would, before there is a publisher: its name would be listed, also without versions.
+    Raises InvalidArgument, NonFinite."""
     _check_tensor_names(weights)
     checked(weights, dtype, NonFinite.REJECT)
 

@@ -19,7 +19,7 @@ from paramserver.wire.optimizers import Sgd
 from paramserver.wire.spec import BLOCK_BYTES_MAX, Mode, ModelSpec, NonFinite, TensorSpec
 from paramserver.worker.cluster.catalogue import LoadGrant
 from paramserver.worker.concurrency.tasks import beside
-from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError
+from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.push.initial_values import Sender
 
@@ -46,7 +46,13 @@ class Staging:
     @classmethod
     async def made(cls, to: Connection, name: str, version: int, elements: int) -> Staging:
         spec = weights_spec(name, elements, BLOCK_BYTES_MAX)  # each block costs every server some time, however small
-        return cls(to, await to.catalogue.load(spec, version, ()))
+        try:
+            return cls(to, await to.catalogue.load(spec, version, ()))
+        except SpecMismatch:
+            raise SpecMismatch(
+                f"a model is called {name!r}, and version {version} needs that name",
+                "publish another version, or delete that model",
+            ) from None
 
     async def send(self, flat: Flat) -> None:
         """Returns when a majority of the servers has it. Raises FailedPrecondition if the place is gone."""

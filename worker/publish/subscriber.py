@@ -24,7 +24,7 @@ import numpy as np
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import Mode, NonFinite
-from paramserver.wire.versions import PARTS, part_name, rests_on
+from paramserver.wire.versions import PARTS, SEPARATOR, may_be_published, part_name, rests_on
 from paramserver.worker.arguments import check_version
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.concurrency.tasks import all_of, beside
@@ -33,6 +33,7 @@ from paramserver.worker.errors import (
     DeadlineExceeded,
     FailedPrecondition,
     Gone,
+    InvalidArgument,
     NotFound,
     ParameterServerError,
     ProtocolError,
@@ -157,6 +158,11 @@ class Following:
                 continue
             if described.spec.mode is not Mode.PUBLISHED:
                 return None
+            if not may_be_published(self.name):
+                raise InvalidArgument(
+                    f"{self.name!r} holds the bytes of one version, and gets no others",
+                    f"read {self.name.rpartition(SEPARATOR)[0]!r}; pull(version=) chooses a version",
+                )
             if self._model not in (0, described.model):
                 newer_than = NOTHING  # it was deleted, and versions began anew
             self._model = described.model
