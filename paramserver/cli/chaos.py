@@ -5,7 +5,6 @@ Owns the texts and flags of the commands, and where results are written. Must no
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import shlex
@@ -94,8 +93,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
 
     def tell(text: str) -> None:
         time = "" if stream.isatty() else f"{now()} "  # somebody who watches needs the width more
-        with contextlib.suppress(BrokenPipeError):  # the run goes on when nobody reads any more
-            print(f"{time}{escape(text, 1000)}", file=stream, flush=True)
+        print(f"{time}{escape(text, 1000)}", file=stream, flush=True)
 
     options = ChaosOptions(
         plan=plan,
@@ -111,12 +109,10 @@ def _chaos(values: flags.Values, mode: str) -> int:
     except LabError as error:
         raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
     shown = "\n".join(chaos_summary.lines(result)) if stream.isatty() else markdown(result)
-    with contextlib.suppress(BrokenPipeError):
-        print(shown, file=stream, flush=True)
+    print(shown, file=stream, flush=True)
     _close(result)
     if values["json"]:
-        with contextlib.suppress(BrokenPipeError):
-            print(json.dumps(to_json(result.summary)), flush=True)
+        print(json.dumps(to_json(result.summary)), flush=True)
     if out is not None:
         # Last: should the disk be full, the result was shown at least.
         with paths.writing(out):

@@ -6,7 +6,6 @@ error.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
 import sys
@@ -155,10 +154,9 @@ def tell_rounds(outcome: RoundsOutcome, stream: TextIO, *, plain: bool, as_json:
     if not outcome.passed:
         rows.append(("logs and data", str(outcome.folder)))
     title = "Workers came, died and left, and nothing was lost." if outcome.passed else "The demo failed."
-    with contextlib.suppress(BrokenPipeError):
-        box(title, rows, stream, plain=plain, good=outcome.passed)
-        if as_json:
-            print(json.dumps(_rounds_json(outcome)), flush=True)
+    box(title, rows, stream, plain=plain, good=outcome.passed)
+    if as_json:
+        print(json.dumps(_rounds_json(outcome)), flush=True)
     return codes.OK if outcome.passed else codes.CHECK_FAILED
 
 
@@ -191,10 +189,9 @@ def tell(outcome: DemoOutcome, stream: TextIO, *, plain: bool, as_json: bool) ->
     if not verdict.passed:
         rows.append(("logs and data", str(outcome.folder)))
     title = "Nothing was lost: the same weights with kills as without." if verdict.passed else "The demo failed."
-    with contextlib.suppress(BrokenPipeError):  # the exit code tells all the same
-        box(title, rows, stream, plain=plain, good=verdict.passed)
-        if as_json:
-            print(json.dumps(verdict.as_json()), flush=True)
+    box(title, rows, stream, plain=plain, good=verdict.passed)
+    if as_json:
+        print(json.dumps(verdict.as_json()), flush=True)
     return codes.OK if verdict.exit_code == 0 else codes.CHECK_FAILED
 
 

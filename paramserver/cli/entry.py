@@ -7,7 +7,6 @@ unless `PARAMSERVER_TRACEBACK=1` is set. Must not import anything heavy.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import errno
 import importlib
 import io
@@ -16,7 +15,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, NamedTuple, NoReturn, Protocol
 
-from paramserver.cli import codes, flags
+from paramserver.cli import codes, flags, output
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.text import escape
 
@@ -112,7 +111,8 @@ def run(argv: Sequence[str] | None = None) -> int:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # a terminal in latin-1 lacks letters that names have
-    return flushed(_run(words))
+    with output.outlasting_readers():
+        return flushed(_run(words))
 
 
 def open_standard_streams() -> None:
@@ -133,23 +133,10 @@ def flushed(code: int) -> int:
     """Write what is still buffered, so that an error there is reported and gives an exit code."""
     try:
         sys.stdout.flush()
-    except BrokenPipeError:
-        _drop_output()
     except OSError as error:
-        _drop_output()
+        output.drop(sys.stdout)
         return report(CommandError(f"cannot write the output: {error.strerror}", code=code or codes.CHECK_FAILED))
     return code
-
-
-def _drop_output() -> None:
-    """Send the rest of the output to the null device. Its reader is gone, and Python would complain at exit."""
-    try:
-        number = sys.stdout.fileno()
-    except (OSError, ValueError):
-        return  # not a file: a test's
-    null = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null, number)
-    os.close(null)
 
 
 def _run(words: list[str]) -> int:
@@ -161,11 +148,10 @@ def _run(words: list[str]) -> int:
         print("interrupted", file=sys.stderr)
         return codes.INTERRUPTED
     except BrokenPipeError:
-        _drop_output()
-        return codes.OK
+        return report(CommandError("nobody reads a pipe any more that this command writes to"))
     except OSError as error:
         if error.errno == errno.ENOSPC:
-            _drop_output()
+            output.drop(sys.stdout)
             cause = "no space left" + (f": {error.filename}" if error.filename else " where the output goes")
             return report(CommandError(cause, "make room, then try again"))
         if error.filename and error.errno in OF_PATHS:
@@ -285,11 +271,10 @@ def split(words: list[str]) -> tuple[list[str], tuple[str, ...]]:
 def report(error: CommandError) -> int:
     """One line of cause (of usage: one a problem) and one of hint, on standard error."""
     lines = error.problems if isinstance(error, UsageProblems) else [error.cause]
-    with contextlib.suppress(BrokenPipeError):  # the exit code tells all the same
-        for line in lines:
-            print(f"paramserver: {escape(line, 1000)}", file=sys.stderr)
-        if error.hint:
-            print(f"hint: {escape(error.hint, 1000)}", file=sys.stderr)
+    for line in lines:
+        print(f"paramserver: {escape(line, 1000)}", file=sys.stderr)
+    if error.hint:
+        print(f"hint: {escape(error.hint, 1000)}", file=sys.stderr)
     return error.code
 
 

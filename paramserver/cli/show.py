@@ -7,7 +7,6 @@ clusters and workers, only what they report.
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import os
 import time
@@ -95,8 +94,7 @@ class PlainScreen:
         self._print(("* " if strong else "  ") + escape(text, 500))
 
     def _print(self, line: str) -> None:
-        with contextlib.suppress(BrokenPipeError):
-            print(f"{now()} {line}" if self._dated else line, file=self._stream, flush=True)
+        print(f"{now()} {line}" if self._dated else line, file=self._stream, flush=True)
 
     def __enter__(self) -> PlainScreen:
         return self

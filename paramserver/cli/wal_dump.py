@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from paramserver.cli import codes, flags
+from paramserver.cli import codes, flags, output
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.folder import IN_USE, LOOKS_MAX, DataFolder
@@ -55,6 +55,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
                         continue
                 shown += 1
                 print(json.dumps(_as_json(each)) if values["json"] else _line(each))
+                if output.unread():
+                    break
             break
         except (StorageError, FileNotFoundError) as error:  # a server may recycle a segment at any moment
             if shown or not left or not folder.in_use:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from paramserver.cli import codes, flags
+from paramserver.cli import codes, flags, output
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.flags import Flag
 from paramserver.cli.models import connected, say_if_missing
@@ -118,6 +118,8 @@ def _follow(values: flags.Values) -> int:
     with connected(values) as client:
         for weights in _versions(client, values):
             _say(values, values["NAME"], weights)
+            if output.unread():
+                break
     return codes.OK
 
 

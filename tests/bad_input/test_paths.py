@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli import codes, entry
+from paramserver.cli import codes, entry, output
 from paramserver.lab.lines import SocketFolder
 
 CASES = {
@@ -62,7 +62,7 @@ def test_what_the_system_refuses_for_a_path_is_no_defect(
         raise error
 
     monkeypatch.setattr(entry, "dispatch", refused)
-    monkeypatch.setattr(entry, "_drop_output", lambda: None)
+    monkeypatch.setattr(output, "drop", lambda stream: None)
     assert entry.run(["status"]) == code
     assert told in capsys.readouterr().err
 

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from paramserver.cli import output
 from paramserver.cli.show import Facts, PlainScreen, one_line
 from paramserver.cli.text import escape, table, wrapped
 from paramserver.text import columns
@@ -72,14 +73,16 @@ def test_a_line_fits_eighty_columns() -> None:
     assert len(one_line(Facts("run 1 of 2", 599, 600, 0.1, 0.9876, 100.0, ("1 leads",)))) <= 80
 
 
-def test_training_goes_on_when_nobody_reads() -> None:
+def test_training_goes_on_when_nobody_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     class Closed(io.StringIO):
         def write(self, text: str) -> int:
             raise BrokenPipeError
 
-    with PlainScreen(Closed(), every_s=0.0) as screen:
+    monkeypatch.setattr(sys, "stdout", Closed())
+    with output.outlasting_readers(), PlainScreen(sys.stdout, every_s=0.0) as screen:
         screen.update(Facts("run", 1, 9))
         screen.event("a fault")
+        assert output.unread()
 
 
 def test_plain_screen_is_not_chatty() -> None:
