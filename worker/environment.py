@@ -56,10 +56,13 @@ def transport_from_environment(transport: str | None, environment: Mapping[str, 
 def certificates_to_show(given: tls.Tls | None, environment: Mapping[str, str] = os.environ) -> tls.Certificates | None:
     """What was given, else the environment's; None: plain text. An access token may be in the environment although the
     files were given. Raises InvalidArgument for files that are no use."""
-    if given is not None:
-        given = replace(given, access_token=(given.access_token or environment.get(tls.ACCESS_TOKEN, "")).strip())
     try:
+        if given is not None:
+            token = given.access_token or environment.get(tls.ACCESS_TOKEN, "")
+            given = replace(given, access_token=tls.access_token(token))
         return tls.certificates(given or tls.from_environment(environment))
+    except tls.BadAccessToken as error:
+        raise InvalidArgument(str(error)) from None
     except tls.BadCertificates as error:
         raise InvalidArgument(str(error), "paramserver certs create makes certificates") from None
 

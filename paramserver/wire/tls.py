@@ -7,6 +7,7 @@ both ends of every connection prove who they are. Must not know: who may do what
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import logging
 import os
@@ -34,6 +35,10 @@ class BadCertificates(WireError):
     """The files cannot be used; one line says which, and why."""
 
 
+class BadAccessToken(BadCertificates):
+    """The text is no access token."""
+
+
 @dataclass(frozen=True, slots=True)
 class Tls:
     """PEM files: `ca`, from which all certificates of a cluster come; `cert` and `key`, which are this side's own.
@@ -55,7 +60,20 @@ def from_environment(environment: Mapping[str, str] = os.environ, names: Sequenc
     if missing:
         raise BadCertificates(f"{' and '.join(missing)} missing: TLS needs a CA, a certificate and its key")
     ca, cert, key = found
-    return Tls(ca, cert, key, environment.get(ACCESS_TOKEN, "").strip())
+    return Tls(ca, cert, key, access_token(environment.get(ACCESS_TOKEN, "")))
+
+
+def access_token(text: str) -> str:
+    """The token in text that came from a file or a page. Raises `BadAccessToken` for what no call could carry, without
+    showing the secret."""
+    token = text.replace("\ufeff", "").strip()
+    for at, character in enumerate(token, start=1):
+        if not " " <= character <= "~":
+            raise BadAccessToken(
+                f"the access token ({ACCESS_TOKEN}) has {character!a} at place {at}; expected the one line that "
+                "paramserver token create printed, without quotes, and from a file in UTF-8"
+            )
+    return token
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +92,7 @@ class Certificates:
 
     def __init__(self, files: Tls) -> None:
         self.files = files
-        self._paths = [os.fspath(path) for path in (files.ca, files.cert, files.key)]
+        self._paths = [os.path.expanduser(path) for path in (files.ca, files.cert, files.key)]
         self._lock = threading.Lock()
         self._looked_s = time.monotonic()
         self._stamp = self._stamps()
@@ -109,14 +127,7 @@ class Certificates:
         return found
 
     def _load(self) -> Loaded:
-        contents = []
-        for path in self._paths:
-            try:
-                with open(path, "rb") as file:
-                    contents.append(file.read())
-            except OSError as error:
-                raise BadCertificates(f"{path}: {error.strerror or error}") from None
-        ca, cert, key = contents
+        ca, cert, key = map(_pem, self._paths)
         client, server = (self.context(protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER))
         try:
             _show(self.context(ssl.PROTOCOL_TLS_CLIENT), server)
@@ -141,6 +152,18 @@ class Certificates:
         if protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0  # no connection of ours is resumed
         return context
+
+
+def _pem(path: str) -> bytes:
+    """Without byte-order marks: Python's OpenSSL reads over them, and gRPC's library does not."""
+    try:
+        with open(path, "rb") as file:
+            contents = file.read()
+    except OSError as error:
+        raise BadCertificates(f"{path}: {error.strerror or error}") from None
+    if "-----BEGIN".encode("utf-16-le") in contents:
+        raise BadCertificates(f"{path} is in UTF-16; save it again with the encoding UTF-8")
+    return contents.replace(codecs.BOM_UTF8, b"")
 
 
 def _show(own: ssl.SSLContext, judge: ssl.SSLContext) -> None:

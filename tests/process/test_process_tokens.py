@@ -213,7 +213,7 @@ def test_a_revoked_token_ends_the_training_under_it(cluster: Cluster, folder: Pa
         await_known(cluster, shown, known.behind, holds=False)
         with pytest.raises(paramserver.errors.ParameterServerError, match="revoked"):
             model.push_pull(ONES).result(timeout=20)
-    with pytest.raises(paramserver.errors.Unavailable, match="not known here, or was revoked"):
+    with pytest.raises(paramserver.errors.Unavailable, match=r"or was revoked.*set PARAMSERVER_ACCESS_TOKEN"):
         paramserver.connect(cluster.endpoints, tls=shown, timeout=20)
 
 

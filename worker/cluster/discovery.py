@@ -100,6 +100,7 @@ class Discovery:
         """By address: why the last attempt there failed."""
         self._final: set[str] = set()
         """Addresses whose refusal is final: asking again would give the same."""
+        self._hint = "are these addresses of paramserver?"
 
     async def run(self, routes: Routes) -> Cluster:
         """Return the cluster. Has no time limit of its own: the caller cancels it. Raises Unavailable when every
@@ -114,7 +115,7 @@ class Discovery:
                 self._patience_s = min(2 * self._patience_s, DESCRIBE_TIMEOUT_MOST_S)
             if self._final.issuperset(self._servers):
                 reasons = listed(f"{server}: {problem}" for server, problem in sorted(self.problems.items()))
-                raise Unavailable(f"no server describes a cluster ({reasons})", "are these addresses of paramserver?")
+                raise Unavailable(f"no server describes a cluster ({reasons})", self._hint)
             await asyncio.sleep(backoff.next_s())
 
     async def _ask_all(self) -> pb.ClusterDescription | None:
@@ -144,6 +145,8 @@ class Discovery:
             )
         except Refusal as refusal:
             self.problems[address] = refusal.message
+            if refusal.reason is Reason.UNTRUSTED:
+                self._hint = refusal.hint or self._hint
             (self._final.discard if transient(refusal) else self._final.add)(address)
             return None
         if not found.nodes:

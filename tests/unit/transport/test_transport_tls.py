@@ -5,16 +5,19 @@ import os
 import socket
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import cast
 
+import grpc
 import pytest
 from cryptography import x509
 
 from paramserver.admin import certificates
 from paramserver.consensus.transport.interface import Channel
+from paramserver.errors import InvalidArgument
 from paramserver.server.security import expiry
 from paramserver.server.security.handshakes import explained
 from paramserver.server.security.sockets import SocketSecurity
@@ -249,6 +252,48 @@ def test_an_access_token_is_in_the_environment_although_the_files_were_given(fol
         shown = certificates_to_show(given, {ACCESS_TOKEN: "pst_1_environment\n"})
         assert shown is not None
         assert shown.files.access_token == token
+
+
+def test_an_access_token_may_come_from_a_file_that_windows_saved(folder: Path) -> None:
+    shown = certificates_to_show(files(folder, "client"), {ACCESS_TOKEN: "\ufeffpst_1_secret\r"})
+    assert shown is not None
+    assert shown.files.access_token == "pst_1_secret"
+
+
+@pytest.mark.parametrize(
+    "text", ["\udcff\udcfepst_1_secret", "\u201cpst_1_secret\u201d", "pst_1_secret\nshown once"], ids=ascii
+)
+def test_an_access_token_that_no_call_can_carry_is_refused_at_once(folder: Path, text: str) -> None:
+    with pytest.raises(InvalidArgument, match=r"the access token .* has '.+' at place \d+") as caught:
+        certificates_to_show(files(folder, "client"), {ACCESS_TOKEN: text})
+    assert "secret" not in str(caught.value)
+
+
+def saved_as(folder: Path, copies: Path, encoding: str) -> Tls:
+    for name in ("ca.crt", f"{HOST}.crt", f"{HOST}.key"):
+        (copies / name).write_text((folder / name).read_text(), encoding, newline="\r\n")
+    return files(copies)
+
+
+def test_grpc_takes_files_with_a_byte_order_mark(folder: Path, tmp_path: Path) -> None:
+    loaded = Certificates(saved_as(folder, tmp_path, "utf-8-sig")).current()
+    credentials = grpc.ssl_server_credentials([(loaded.key, loaded.cert)], loaded.ca, require_client_auth=True)
+    with ThreadPoolExecutor(1) as pool:
+        server = grpc.server(pool)
+        assert server.add_secure_port(f"{HOST}:0", credentials)
+        server.start()
+        server.stop(None).wait()
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be"])
+def test_files_in_utf_16_are_called_that(folder: Path, tmp_path: Path, encoding: str) -> None:
+    with pytest.raises(BadCertificates, match=r"ca\.crt is in UTF-16; save it again"):
+        Certificates(saved_as(folder, tmp_path, encoding))
+
+
+def test_files_may_lie_in_the_home_folder(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(folder))
+    assert Certificates(files(Path("~"))).current().ca == (folder / "ca.crt").read_bytes()
 
 
 def test_a_certificate_that_ends_soon_is_an_alarm_until_it_is_made_again(
