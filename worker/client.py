@@ -171,6 +171,8 @@ class Client(ModelAdmin):
 
     async def _open(self, session_file: SessionPlace) -> None:
         budget = Budget(self.timeout, "connect")
+        if session_file is not None and not callable(session_file):
+            await apart(partial(sessions.checked_place, session_file))
         try:
             await within(budget, self._discover(), lambda: "")
         except DeadlineExceeded:

@@ -10,7 +10,7 @@ import sys
 from ipaddress import ip_address
 from pathlib import Path
 
-from paramserver.cli import codes, flags
+from paramserver.cli import codes, flags, paths
 from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape
 
@@ -62,6 +62,8 @@ FLAGS = (
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
+    if values["DIR"]:
+        problems += paths.no_folder(Path(values["DIR"]), "DIR")
     flags.raise_problems(problems, "certs create")
     from paramserver.admin import certificates
 

@@ -19,7 +19,7 @@ DESCRIPTION = (
 )
 EPILOG = "example:\n  paramserver chaos report results/chaos.json --html report.html\n"
 FLAGS = (
-    Flag("RESULT", "the JSON file of a run", str, required=True),
+    Flag("RESULT", "the JSON file of a run", flags.path, required=True),
     Flag("--html", "where to write the page", flags.path, metavar="FILE", required=True),
 )
 

@@ -24,6 +24,8 @@ OF_PATHS = (
     errno.EDQUOT, errno.EFBIG, errno.EEXIST, errno.ENXIO, errno.ESTALE,
 )  # fmt: skip
 """Errors of the system that are due to a path that the user named, and not to a defect."""
+PROBLEMS_MAX = 10
+"""So many are shown: a generated file may have the same mistake in each of its lines."""
 
 
 class Command(NamedTuple):
@@ -271,6 +273,8 @@ def split(words: list[str]) -> tuple[list[str], tuple[str, ...]]:
 def report(error: CommandError) -> int:
     """One line of cause (of usage: one a problem) and one of hint, on standard error."""
     lines = error.problems if isinstance(error, UsageProblems) else [error.cause]
+    if len(lines) > PROBLEMS_MAX:
+        lines = [*lines[:PROBLEMS_MAX], f"and {len(lines) - PROBLEMS_MAX} more problems"]
     for line in lines:
         print(f"paramserver: {escape(line, 1000)}", file=sys.stderr)
     if error.hint:

@@ -220,6 +220,10 @@ def path(text: str) -> str:
     """A file or folder. Shells leave `~` as it is behind a `=`, and nobody replaces it in a configuration file. What is
     there under the name as written stays what it is."""
     text = text_value(text)
+    try:
+        os.fsencode(text)
+    except UnicodeEncodeError:  # from a file, in a locale that lacks its letters: the same bytes as from a terminal
+        text = os.fsdecode(text.encode())
     return text if os.path.lexists(text) else os.path.expanduser(text)
 
 

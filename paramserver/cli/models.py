@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 SOME = "--servers 127.0.0.1:7101"
 MODEL = Flag("MODEL", "its name", flags.name_value, metavar="MODEL", required=True)
 PATH = Flag(
-    "PATH", "the file, .safetensors or .npz; it appears whole or not at all", str, metavar="PATH", required=True
+    "PATH", "the file, .safetensors or .npz; it appears whole or not at all", flags.path, metavar="PATH", required=True
 )
 STEP = Flag("--step", "the version to save, not a past one (default: the one that training is at)",
             flags.integer(0, 2**62 - 1), metavar="STEP")  # fmt: skip
 TIMEOUT = Flag("--timeout", "seconds to wait for it", flags.number(0.1, 86_400), 600.0, "SECONDS")
-FILE = Flag("PATH", "the file, .safetensors or .npz", str, metavar="PATH", required=True)
+FILE = Flag("PATH", "the file, .safetensors or .npz", flags.path, metavar="PATH", required=True)
 NAME = Flag("--name", "the model to load it into (default: the one it was saved of)", flags.name_value, metavar="NAME")
 YES = Flag("--yes", "don't ask")
 FORCE = Flag("--force", "although workers hold ranks of it")
@@ -43,11 +43,18 @@ def connected(values: flags.Values, timeout_s: float | None = None) -> Iterator[
     """A connected client. `timeout_s`: of calls that name none; None: --timeout. Errors of its calls end the command,
     with a cause, a hint and an exit code."""
     import paramserver
+
+    with told(), paramserver.connect(values["servers"], timeout=timeout_s or values["timeout"]) as client:
+        yield client
+
+
+@contextlib.contextmanager
+def told() -> Iterator[None]:
+    """Errors of the client library end the command, as in `connected`. For what is checked before servers are asked."""
     from paramserver.worker import errors
 
     try:
-        with paramserver.connect(values["servers"], timeout=timeout_s or values["timeout"]) as client:
-            yield client
+        yield
     except errors.ParameterServerError as error:
         code = codes.REFUSED
         if isinstance(error, errors.InvalidArgument | errors.NotFound):
@@ -64,14 +71,23 @@ def say_if_missing(client: Client, name: str) -> None:
     refused may not."""
     from paramserver.wire.spec import Mode
     from paramserver.worker.errors import DeadlineExceeded, NotFound, Unavailable
+    from paramserver.worker.spec import check_name
 
+    check_name("name", name)
     try:
         with contextlib.suppress(DeadlineExceeded, Unavailable):  # they are waited for, too
             described = client.describe(name)
             if described.spec.mode is Mode.PUBLISHED and not described.published:
-                print(f"paramserver: {escape(name)} has no version yet; waiting for one", file=sys.stderr, flush=True)
+                say(f"{escape(name)} has no version yet; waiting for one")
     except NotFound:
-        print(f"paramserver: there is no {escape(name)} yet; waiting for it", file=sys.stderr, flush=True)
+        say(f"there is no {escape(name)} yet; waiting for it")
+
+
+def say(line: str) -> None:
+    """A line for the log of a command that runs for long."""
+    from paramserver.logs import now
+
+    print(f"{now()} paramserver: {line}", file=sys.stderr, flush=True)
 
 
 def _list(values: flags.Values) -> int:
@@ -143,7 +159,15 @@ def _show(values: flags.Values) -> int:
     return codes.OK
 
 
+def _check_path(values: flags.Values, *, reading: bool) -> None:
+    from paramserver.worker.checkpoint.files import check_path
+
+    with told():
+        check_path(values["PATH"], reading=reading)
+
+
 def _save(values: flags.Values) -> int:
+    _check_path(values, reading=False)
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("saving") as progress:
         saved = client.save(
             values["MODEL"], values["PATH"], step=values["step"], timeout=values["timeout"], progress=progress
@@ -179,6 +203,7 @@ def _rounds(values: flags.Values) -> int:
 
 
 def _load(values: flags.Values) -> int:
+    _check_path(values, reading=True)
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("loading") as progress:
         loaded = client.load(values["PATH"], name=values["name"], timeout=values["timeout"], progress=progress)
     if values["json"]:

@@ -6,6 +6,7 @@ Must not import anything heavy.
 from __future__ import annotations
 
 import contextlib
+import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,6 +23,12 @@ def not_empty(path: Path, flag: str) -> list[str]:
         return [f"{flag} {path}: is a file, and a folder is expected"] if path.exists() else []
     except OSError as error:
         return [f"{flag} {path}: {error.strerror}"]
+
+
+def no_folder(path: Path, flag: str) -> list[str]:
+    """Problems, if a file stands where this folder is to be, or on the way to it. Makes nothing."""
+    file = next((one for one in (path, *path.parents) if os.path.isfile(one)), None)
+    return [] if file is None else [f"{flag} {file}: is a file, and a folder is expected"]
 
 
 def made(path: Path, called: str, mode: int = 0o777) -> Path:

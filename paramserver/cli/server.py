@@ -11,8 +11,9 @@ from __future__ import annotations
 import argparse
 import contextlib
 import re
+from pathlib import Path
 
-from paramserver.cli import blas, codes, flags, settings
+from paramserver.cli import blas, codes, flags, paths, settings
 from paramserver.cli.flags import Flag, Told
 
 DESCRIPTION = """\
@@ -203,6 +204,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         settings["tls"] = from_environment()
     config = NodeConfig(**settings)
     problems += [in_flags(problem) for problem in config.validate()]
+    if values["check_config"]:  # a start finds it out by itself
+        problems += paths.no_folder(Path(config.data_dir), "--data-dir")
     flags.raise_problems(problems, "server")
     if values["check_config"]:
         print(f"the configuration of node {config.node} is sound")

@@ -17,7 +17,7 @@ from paramserver.cli.text import escape, listing
 DESCRIPTION = "Read a node's snapshot files to their last byte and say whether they verify. Nothing is written."
 EPILOG = "example:\n  paramserver snapshot verify data/1\n"
 FLAGS = (
-    Flag("DATA_DIR", "a server's data folder", str, required=True),
+    Flag("DATA_DIR", "a server's data folder", flags.path, required=True),
     Flag("--json", "one JSON object instead of a table"),
 )
 IN_USE = "a server is using this folder: files may come and go while they are read"

@@ -26,7 +26,7 @@ HEAD = "head"
 DESCRIPTION = "Show the records of a node's log in the order in which they count. Nothing is written."
 EPILOG = "example:\n  paramserver wal dump data/1 --group 1\n"
 FLAGS = (
-    Flag("DATA_DIR", "a server's data folder", str, required=True),
+    Flag("DATA_DIR", "a server's data folder", flags.path, required=True),
     Flag("--group", "only this group's records", flags.integer(0, GROUP_MAX), metavar="GROUP"),
     Flag("--json", "a JSON object a line"),
 )

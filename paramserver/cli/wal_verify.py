@@ -25,7 +25,7 @@ EPILOG = """example:
 A torn tail is no damage: it was never acknowledged. Nor is a mark of an earlier start: it says what became of damage.
 """
 FLAGS = (
-    Flag("DATA_DIR", "a server's data folder", str, required=True),
+    Flag("DATA_DIR", "a server's data folder", flags.path, required=True),
     Flag("--json", "one JSON object instead of tables"),
 )
 

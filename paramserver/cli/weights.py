@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 from paramserver.cli import codes, flags, output
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
+from paramserver.cli.codes import UsageProblems
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import connected, say_if_missing
-from paramserver.cli.text import escape, listing
+from paramserver.cli.models import connected, say, say_if_missing, told
+from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
     from paramserver.worker.client import Client
@@ -28,14 +29,14 @@ VERSIONS = flags.integer(0, 2**62 - 1)
 NAME = Flag(
     "NAME", "of what is published, or of a model that is trained", flags.name_value, metavar="NAME", required=True
 )
-FILE = Flag("FILE", ".safetensors or .npz", str, metavar="FILE", required=True)
+FILE = Flag("FILE", ".safetensors or .npz", flags.path, metavar="FILE", required=True)
 AS = Flag(
     "--name", "to publish under (default: that of the file, without its ending)", flags.name_value, metavar="NAME"
 )
 VERSION = Flag("--version", "above the newest (default: one above it)", VERSIONS, metavar="VERSION")
 DTYPE = Flag("--dtype", "round floats to fp32, bf16 or fp16 (default: as they are)",
              flags.choice("fp32", "bf16", "fp16"), metavar="DTYPE")  # fmt: skip
-FOLDER = Flag("DIR", "it gets a folder for each version, and `latest`, a link to the newest", str, metavar="DIR",
+FOLDER = Flag("DIR", "it gets a folder for each version, and `latest`, a link to the newest", flags.path, metavar="DIR",
               required=True)  # fmt: skip
 KEEP = Flag("--keep", "versions in the folder, the newest among them", flags.integer(1, 1000), 2, "VERSIONS")
 BESIDE = Flag("--beside", "a folder whose files are laid beside the weights of each version, such as a model's "
@@ -88,10 +89,14 @@ def _publish(values: flags.Values) -> int:
     from paramserver.worker.publish.publisher import Publisher, check_weights
 
     path = Path(values["FILE"])
-    name = values["name"] or path.stem
-    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
+    with told():
         weights = read(path)
         check_weights(weights, values["dtype"])
+    try:
+        name = values["name"] or flags.name_value(path.stem)
+    except ValueError as error:
+        raise UsageProblems([f"the name of {path}: {error}"], "--name gives another one") from None
+    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
         with Publisher(client, name, dtype=values["dtype"], timeout=values["timeout"]) as publisher:
             version = values["version"]
             if version is None:
@@ -126,17 +131,20 @@ def _follow(values: flags.Values) -> int:
 def _mirror(values: flags.Values) -> int:
     from paramserver.worker.publish.files import Mirror
 
-    with connected(values) as client:
+    with told():
         mirror = Mirror(Path(values["DIR"]), values["keep"], Path(values["beside"]) if values["beside"] else None)
+    with connected(values) as client:
         for weights in _versions(client, values):
-            mirror.put(weights)
+            say(f"wrote {escape(mirror.put(weights), SENTENCE_MAX)}")
             _say(values, values["NAME"], weights)
     return codes.OK
 
 
 def _versions(client: Client, values: flags.Values) -> Iterator[Weights]:
+    from paramserver.logs import log_to_stderr
     from paramserver.worker.publish.subscriber import Subscriber
 
+    log_to_stderr()
     say_if_missing(client, values["NAME"])
     for number, weights in enumerate(Subscriber(client, values["NAME"]).follow(), start=1):
         yield weights

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from paramserver.cli import codes, entry, output
+from paramserver.cli import codes, entry, flags, output
 from paramserver.lab.lines import SocketFolder
 
 CASES = {
@@ -24,6 +26,17 @@ CASES = {
     "wal dump": (("wal", "dump", "FILE"), "is a file, and a folder is expected"),
     "wal verify": (("wal", "verify", "FILE"), "is a file, and a folder is expected"),
     "wal accept-loss": (("wal", "accept-loss", "--data-dir", "FILE", "--group", "1"), "is a file, and a folder"),
+    "model save": (("model", "save", "m", "FOLDER"), "is a folder, not a file"),
+    "model load": (("model", "load", "missing.npz"), "does not exist"),
+    "weights publish": (("weights", "publish", "FOLDER"), "is a folder"),
+    "weights mirror": (("weights", "mirror", "m", "FILE"), "is a file, and a folder is expected"),
+    "weights mirror to nothing": (("weights", "mirror", "m", ""), "expected something, got nothing"),
+    "worker --session": (("worker", "--session", "FOLDER"), "is a folder, and a file is expected"),
+    "certs create": (("certs", "create", "FILE", "--hosts", "a"), "is a file, and a folder is expected"),
+    "server --check-config": (
+        ("server", "--check-config", "--node", "1", "--members", "1=127.0.0.1:1", "--data-dir", "FILE/1"),
+        "--data-dir FILE: is a file, and a folder is expected",
+    ),
     "snapshot verify": (("snapshot", "verify", "FILE"), "is a file, and a folder is expected"),
 }
 
@@ -74,3 +87,29 @@ def test_a_folder_whose_name_is_no_utf_8_takes_sockets(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(sockets.path("a"))
     sockets.close()
+
+
+def test_no_flag_takes_a_path_as_plain_text() -> None:
+    """`flags.path` knows the home folder, and refuses the empty word that an unset variable leaves."""
+    for command in entry.COMMANDS:
+        for flag in entry.module_of(command).FLAGS:
+            if (flag.metavar or flag.name) in ("PATH", "FILE", "DIR", "FOLDER", "DATA_DIR", "RESULT"):
+                assert flag.convert is flags.path, f"{command.name} {flag.name}"
+
+
+def test_a_path_from_a_file_may_have_letters_that_the_locale_lacks() -> None:
+    code = "import os; from paramserver.cli import flags; print(os.fsencode(flags.path('gr\\xf6\\xdfe')))"
+    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    done = subprocess.run([sys.executable, "-c", code], env=os.environ | locale, capture_output=True, text=True)
+    assert done.stdout.strip() == repr("größe".encode()), done.stderr
+
+
+def test_a_file_with_hundreds_of_mistakes_gets_a_dozen_lines(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    keys = ["node = 1", 'members = "1=127.0.0.1:1"', 'data-dir = "d"', *(f"key{at} = 1" for at in range(500))]
+    (tmp_path / "node.toml").write_text("\n".join(keys))
+    assert entry.run(["server", "--config", str(tmp_path / "node.toml")]) == codes.USAGE
+    lines = capsys.readouterr().err.splitlines()
+    assert len(lines) == 12
+    assert lines[-2] == "paramserver: and 490 more problems"

@@ -106,7 +106,7 @@ class SessionFile:
     ) -> SessionFile:
         """Continue the session in `path`, or begin one there. `folders`: ids of the nodes' data folders. `renew`: begin
         a new session if the cluster was created anew since. Raises SessionFileError."""
-        place = Path(os.path.expanduser(path))
+        place = checked_place(path)
         lock = _take_lock(place)
         try:
             found = _read(place)
@@ -132,7 +132,9 @@ class SessionFile:
             self._lock = None
 
 
-def _take_lock(path: Path) -> int:
+def checked_place(place: str | os.PathLike[str]) -> Path:
+    """Where a session file can be, as far as that shows without making one. Raises SessionFileError."""
+    path = Path(os.path.expanduser(place))
     try:
         if path.is_dir():
             raise SessionFileError(f"session file {path}: is a folder, and a file is expected", "name a file in it")
@@ -140,9 +142,16 @@ def _take_lock(path: Path) -> int:
             raise SessionFileError(f"session file {path}: is a symbolic link", "name the file itself")
         if path.exists() and not path.is_file():
             raise SessionFileError(f"session file {path}: is no ordinary file", _CHOOSE)
-        lock_path = path.with_name(path.name + ".lock")
         if path.parent.is_file():
             raise SessionFileError(f"session file {path}: {path.parent} is a file, and a folder is expected", _CHOOSE)
+    except OSError as error:
+        raise SessionFileError(f"session file {path}: {error.strerror}", _CHOOSE) from None
+    return path
+
+
+def _take_lock(path: Path) -> int:
+    lock_path = path.with_name(path.name + ".lock")
+    try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         # The lock is on a file of its own: the session file is replaced on each start, and the lock would go with it.
         lock = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)

@@ -18,6 +18,7 @@ import json
 import os
 import re
 import shutil
+import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -55,11 +56,13 @@ class Mirror:
             raise InvalidArgument(f"{str(beside)!r}: {error.strerror or error}", "name a folder") from None
         try:
             folder.mkdir(parents=True, exist_ok=True)
+            tempfile.TemporaryFile(dir=folder).close()  # the first version may be hours away
             latest = folder / LATEST
             if latest.exists() and not latest.is_symlink():
                 raise InvalidArgument(f"{str(latest)!r} is there, and no mirror made it", "name another folder")
         except OSError as error:
-            raise InvalidArgument(f"{str(folder)!r}: {error.strerror or error}", "name another folder") from None
+            cause = "is a file, and a folder is expected" if folder.is_file() else error.strerror or error
+            raise InvalidArgument(f"{str(folder)!r}: {cause}", "name another folder") from None
 
     def put(self, weights: Weights) -> Path:
         """Write a version, and then have `latest` name it. Returns its folder. Raises CheckpointError."""

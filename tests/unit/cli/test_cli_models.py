@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -52,8 +53,10 @@ def test_rounds_that_lost_a_member_say_which_blocks_they_are_of(
 )
 @pytest.mark.parametrize(("given", "waits"), [((), ASK_TIMEOUT_S), (("--timeout", "3"), 3)])
 def test_what_may_take_long_does_not_look_for_servers_as_long(
-    monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...], given: tuple[str, ...], waits: float
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: tuple[str, ...], given: tuple[str, ...], waits: float
 ) -> None:
+    monkeypatch.chdir(tmp_path)
+    np.savez("w.npz", w=np.zeros(3))
     asked = []
 
     def connect(_servers: str, *, timeout: float) -> Any:
@@ -76,7 +79,9 @@ def test_what_is_not_there_is_told_while_it_is_waited_for(capsys: pytest.Capture
     client: Any = SimpleNamespace(describe=describe)
     for name in ("policy", "polcy", "refused"):
         models.say_if_missing(client, name)
-    assert capsys.readouterr().err.splitlines() == [
+    lines = [line.partition(" ") for line in capsys.readouterr().err.splitlines()]
+    assert all(datetime.fromisoformat(date).tzinfo is UTC for date, _, _ in lines)
+    assert [text for _, _, text in lines] == [
         "paramserver: there is no polcy yet; waiting for it",
         "paramserver: refused has no version yet; waiting for one",
     ]
