@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.ports import ReservedPorts
 from tests.process.small import SMALL
@@ -91,3 +92,11 @@ def test_a_program_ends_without_a_word(cluster: Cluster, ending: str) -> None:
         command.append(f"{silent.host}:{silent.numbers[0]}")
         ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")
+
+
+def test_a_script_that_closes_nothing_leaves_its_rank_free(cluster: Cluster) -> None:
+    """As the README's does: it is run again, or its model is deleted, the moment that it has ended."""
+    script = BEGIN + "model = model_of(paramserver.connect(servers))"
+    subprocess.run([sys.executable, "-c", script, cluster.endpoints, "left-open", ""], cwd=ROOT, check=True)
+    with paramserver.connect(cluster.endpoints) as client:
+        assert not client.describe("left-open").ranks[0].held

@@ -1,7 +1,8 @@
 """What happens to clients that are still open when the interpreter ends.
 
-They are closed. Daemon threads may still be calling them. These threads are about to be stopped anyway, so their calls
-do not return: an error would only be printed. Must not know: clients.
+They are closed as at the end of a `with` block, so that the next process finds their ranks free. Daemon threads may
+still be calling them. These threads are about to be stopped anyway, so their calls do not return: an error would only
+be printed. Must not know: clients.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _begun = False
 
 
 class Closable(Protocol):
-    def close(self, *, release: bool = True) -> None: ...
+    def close(self) -> None: ...
 
 
 def close_at_end(client: Closable) -> Callable[[], None]:
@@ -28,7 +29,7 @@ def close_at_end(client: Closable) -> Callable[[], None]:
         _begun = True
         found = reference()
         if found is not None:
-            found.close(release=False)
+            found.close()
 
     atexit.register(close)
     return lambda: atexit.unregister(close)

@@ -112,7 +112,7 @@ class Lifecycle:
                 Reason.CONFLICT,
                 f"{refused.answer.message}, by {self._leader.holder(refused.answer.holder)}",
                 field="force",
-                hint="stop its workers, or delete it all the same (force)",
+                hint="stop its workers, or wait for the leases of dead ones; --force (force=True) deletes it anyway",
             ) from None
         await reconciler.until_gone(model)
 
