@@ -66,7 +66,7 @@ SPEC = paramserver.Spec(initial(), OUTER, mode=paramserver.rounds(grace=2.0))
 def train(client: paramserver.Client, rounds: int) -> paramserver.Tensors:
     model = client.model("diloco-numpy", SPEC, initial=initial)
     base = model.join()
-    while model.round < rounds:
+    for _ in model.rounds(rounds):
         done = model.contribute(local_steps(base, model.rank or 0), weight=LOCAL_STEPS, timeout=600).result()
         base = done.weights  # also if this member was late: then its steps are forgotten
         loss, _ = loss_and_gradient(base, UNSEEN, np.arange(0, len(UNSEEN) - CONTEXT, 10))

@@ -36,7 +36,7 @@ def main(rounds: int, name: str) -> None:
     net = network()
     inner = torch.optim.AdamW(net.parameters(), lr=2e-3)
     with paramserver.torch.DiLoCo(net, inner, name=name, sync_every=LOCAL_STEPS) as diloco:
-        while diloco.round < rounds:
+        for _ in diloco.steps(rounds=rounds):
             before = diloco.round
             loss_at(net, SEEN, torch.randint(len(SEEN) - CONTEXT, (BATCH,))).backward()
             inner.step()

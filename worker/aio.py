@@ -383,6 +383,11 @@ class Model:
         """The round that the weights given last are for. Raises Forked."""
         return self._model.round
 
+    def rounds(self, until: int) -> Iterator[int]:
+        """The rounds to contribute to until the model has made `until`; an ordinary `for`. It warns where there are
+        none. Raises Forked."""
+        return self._model.rounds(until)
+
     async def join(self, *, timeout: float | None = None) -> Tensors:
         """`paramserver.Model.join`, awaited: the newest weights. Raises what that does."""
         return await settled(self._model._start_join(timeout))

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
@@ -133,6 +133,7 @@ class DiLoCo:
         if not isinstance(outer, OptimizerSpec):
             raise InvalidArgument(f"outer {type(outer).__name__}", f"expected {EXPECTED}")
         mode = rounds(min_workers=min_workers, grace=grace)
+        self._name = name
         trained = {
             one: parameter for one, parameter in checked(net.named_parameters()).items() if parameter.requires_grad
         }
@@ -182,6 +183,19 @@ class DiLoCo:
     def round(self) -> int:
         """The next round of the fragment that is furthest behind: what a loop may run up to."""
         return min(model.round for model in self.models)
+
+    def steps(self, *, rounds: int) -> Iterator[int]:
+        """Counts this worker's local steps from 0, until the run has made so many rounds: `for step in
+        diloco.steps(rounds=20)`. If all were made before, a warning says so, and how to start over. Raises Forked."""
+        if self.round >= rounds:
+            log.warning(
+                "nothing to train: run %r is at round %d of %d already. To go on, ask for more rounds; to start over, "
+                "take another name",
+                self._name,
+                self.round,
+                rounds,
+            )
+        return itertools.takewhile(lambda _: self.round < rounds, itertools.count())
 
     # --- local steps
 

@@ -6,7 +6,7 @@ given last. Must not know: rosters, streams.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from paramserver.wire.spec import WEIGHT_MAX
@@ -28,6 +28,11 @@ class ModelRounds(ModelSteps):
     def round(self) -> int:
         """Of a model that is trained in rounds: the one that the weights given last are for. Raises Forked."""
         return self.step
+
+    def rounds(self, until: int) -> Iterator[int]:
+        """As `steps`, for a member: `for round in model.rounds(20)`, after `join()`, in a loop that contributes to
+        each. It warns where there are none. Raises Forked."""
+        return self._until(until, "round")
 
     def join(self, *, timeout: float | None = None) -> Tensors:
         """Become a member of a model that is trained in rounds (`mode=paramserver.rounds()`), and get its newest

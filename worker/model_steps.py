@@ -32,11 +32,11 @@ T = TypeVar("T")
 log = logging.getLogger("paramserver")
 
 
-def finished(name: str, step: int, until: int, servers: Iterable[str]) -> str:
+def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str = "step") -> str:
     """The warning for a training that is started again after it has ended."""
     return (
-        f"nothing to train: model {name!r} is at step {step} of {until} already. "
-        f"To go on, ask for more steps; {start_over(name, servers)}"
+        f"nothing to train: model {name!r} is at {unit} {step} of {until} already. "
+        f"To go on, ask for more {unit}s; {start_over(name, servers)}"
     )
 
 
@@ -65,8 +65,11 @@ class ModelSteps(ModelPull):
         """The steps from the current one until the model has made `until`: `for step in model.steps(500)`, in a loop
         that pushes each. If all were made before, a warning says so, and how to start over. It goes to the logger
         "paramserver", which prints it unless it was configured otherwise. Raises Forked."""
+        return self._until(until, "step")
+
+    def _until(self, until: int, unit: str) -> Iterator[int]:
         if self.step >= until:
-            log.warning("%s", finished(self.name, self.step, until, self._engine.servers))
+            log.warning("%s", finished(self.name, self.step, until, self._engine.servers, unit))
         while (step := self.step) < until:
             yield step
 

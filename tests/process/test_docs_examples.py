@@ -220,6 +220,9 @@ def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, 
     again = subprocess.run([*script[:2], "--replay", str(file)], env=environment(), capture_output=True, text=True)
     assert again.returncode == 0, again.stderr
     assert again.stdout.splitlines()[-1] == members[0].log.read_text().splitlines()[-1]
+    finished = subprocess.run([*script, "--rounds", "5"], env=environment(), capture_output=True, text=True)
+    assert "nothing to train" not in members[0].log.read_text()
+    assert re.search(r"nothing to train: .* at round 5 of 5 .* paramserver model delete diloco-numpy", finished.stderr)
 
 
 @pytest.mark.timeout(120)

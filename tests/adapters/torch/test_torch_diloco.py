@@ -124,6 +124,19 @@ def test_local_sgd_of_one_worker_is_plain_training(cluster: Cluster) -> None:
     assert away(found[0], values(net)) < 1e-6
 
 
+def test_a_run_that_has_made_its_rounds_says_so(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    for expected in (2 * H, 0):
+        assert "nothing to train" not in caplog.text
+        net = net_of(seed=0)
+        inner, made = inner_of(net), 0
+        with DiLoCo(net, inner, name="twice", servers=cluster.endpoints, sync_every=H) as diloco:
+            for step in diloco.steps(rounds=2):
+                local(net, inner, step)
+                made += 1
+        assert made == expected
+    assert "nothing to train: run 'twice' is at round 2 of 2 already" in caplog.text
+
+
 @pytest.mark.parametrize("options", [{"fragments": 2}, {"delay": 2, "alpha": 0.5}, {"fragments": 3, "delay": 1}])
 def test_fragments_and_delay_end_at_shared_weights(cluster: Cluster, options: dict[str, Any]) -> None:
     name = "-".join(map(str, options.values()))
