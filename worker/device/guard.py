@@ -26,7 +26,8 @@ _MEMORY = 2
 _MEMORY_NAMES = re.compile(r"_ALLOC(ATION)?_FAILED|_OUT_OF_MEMORY|_INSUFFICIENT_RESOURCES")
 """In messages of cuBLAS, cuSOLVER, cuSPARSE, cuFFT, cuRAND and NVRTC, which share no status numbers."""
 _COMPILER = frozenset({"CompileException", "NVCCException", "JitifyException", "NVRTCError"})
-_LIBRARY = re.compile(r"\blib(cu|nv)\w+\.so")
+_MISSING = re.compile(r"\blib(cu|nv)\w+\.so|Failed to find CUDA headers")
+"""CuPy raises ImportError without cuBLAS, and RuntimeError without NVRTC or the headers."""
 LIBRARIES = "install CUDA's libraries beside CuPy: pip install 'paramserver[gpu]'"
 DRIVER = "install or update NVIDIA's driver, or take a CuPy for the CUDA that nvidia-smi names"
 REPAIRS = {
@@ -45,9 +46,15 @@ _CAUSE_CHARACTERS = 500
 
 def of_device(error: BaseException) -> bool:
     """Whether CuPy raised it, or a CUDA library that CuPy needs is missing."""
-    if type(error).__module__.partition(".")[0] in _MODULES:
-        return True
-    return isinstance(error, ImportError) and _LIBRARY.search(str(error)) is not None
+    return _of_cupy(error) or _lacks_library(error)
+
+
+def _of_cupy(error: BaseException) -> bool:
+    return type(error).__module__.partition(".")[0] in _MODULES
+
+
+def _lacks_library(error: BaseException) -> bool:
+    return isinstance(error, ImportError | RuntimeError) and not _of_cupy(error) and bool(_MISSING.search(str(error)))
 
 
 def in_a_line(error: BaseException) -> str:
@@ -59,7 +66,7 @@ def in_a_line(error: BaseException) -> str:
 
 def repair(error: BaseException) -> str | None:
     """How to repair an installation with which nothing can run; None if the error has another cause."""
-    if isinstance(error, ImportError):
+    if isinstance(error, ImportError) or _lacks_library(error):
         return LIBRARIES
     kind = type(error).__name__
     if kind in _COMPILER:

@@ -25,6 +25,7 @@ NO_CUBLAS = ImportError('Failure finding "libcublasLt.so.12": No such file: libc
     ("call", "error", "why", "hint"),
     [
         ("product", NO_CUBLAS, "libcublasLt.so.12", r"pip install 'paramserver\[gpu\]'"),
+        ("launch decode_bf16", RuntimeError('Failure finding "libnvrtc.so.12"'), "libnvrtc", r"paramserver\[gpu\]"),
         ("launch decode_bf16", CUDARuntimeError(35), "cudaError35", "update NVIDIA's driver"),
         ("launch decode_bf16", RuntimeError("line\n" * 1000), "RuntimeError: line line", "nvidia-smi"),
         ("malloc", OutOfMemoryError(10, 20), "Out of memory", "is the GPU free"),

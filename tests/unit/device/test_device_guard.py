@@ -53,6 +53,8 @@ def test_lack_of_memory_may_be_tried_again(error: Exception) -> None:
         (CUDARuntimeError(35), "update NVIDIA's driver"),
         (CUDARuntimeError(100), "CUDA_VISIBLE_DEVICES"),
         (ImportError('Failure finding "libcublasLt.so.12": No such file'), r"pip install 'paramserver\[gpu\]'"),
+        (RuntimeError('Failure finding "libnvrtc.so.12": No such file'), r"pip install 'paramserver\[gpu\]'"),
+        (RuntimeError("Failed to find CUDA headers. Please install"), r"pip install 'paramserver\[gpu\]'"),
     ],
     ids=lambda one: type(one).__name__,
 )
