@@ -1,4 +1,4 @@
-"""Data-parallel training whose workers are actors of Ray, on our servers: `pip install paramserver[ray]`.
+"""Data-parallel training whose workers are actors of Ray, on our servers; it needs the extra `ray`.
 
     python examples/ray_train.py --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 --workers 4
 

@@ -36,6 +36,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]], width: int | None 
     if width is None or _total(widths) <= width:
         return _drawn(cells, widths)
     least = [_least(column) for column in zip(*cells, strict=True)]
+    least[0] = max(least[0], min(widths[0], width // 3))  # names are copied into the next command
     out: list[str] = []
     for part in _parts(least, width, keys):
         if out:

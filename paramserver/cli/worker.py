@@ -304,8 +304,7 @@ class Teller:
                 who = f"node {event.node}" if event.node else f"the server at {event.address}"
                 self._leaders[event.group] = who
                 if not event.first:
-                    group = f"group {event.group}" if event.group else "the catalogue"
-                    self._shown.event(f"{who} leads {group} now (term {event.term})", strong=True)
+                    self._shown.event(f"{who} leads group {event.group} now", strong=True)
         if self._step is not None:
             self._shown.update(self.facts())
 
@@ -341,7 +340,7 @@ class Teller:
             loss=self._loss,
             accuracy=self._accuracy,
             steps_per_s=(len(self._times) - 1) / span if span > 0 else 0.0,
-            servers=leading(self._leaders),
+            servers=() if self._waiting else leading(self._leaders),  # those heard of last may be dead
             notes=(f"waiting: {self._waiting}",) if self._waiting else (),
         )
 

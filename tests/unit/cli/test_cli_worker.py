@@ -64,7 +64,7 @@ def test_a_run_is_written_down_and_shown(tmp_path: Path) -> None:
     assert "data mnist\\x0a: 90 images of 28 x 28 to train on, 20 held out, 2 classes; digest 01234567\n" in shown
     assert "* left out: labels: 1 row cut off: 7\n" in shown
     assert "* step 4 waits (1.5 s): group 2 has no leader\\x0a\n" in shown
-    assert "* node 3 leads group 2 now (term 4)" in shown
+    assert "* node 3 leads group 2 now\n" in shown
     assert "rank 1 of 2: [####----] step 5/10  loss 0.4000  accuracy 95.00%  0.5 steps/s\n" in shown
 
 
@@ -75,6 +75,15 @@ def test_a_leader_known_by_its_address_alone_is_called_that(tmp_path: Path) -> N
     teller(events.LeaderChanged(3.6, 2, 0, "127.0.0.1:3", 4))
     assert "* the server at 127.0.0.1:3 leads group 2 now" in stream.getvalue()
     assert list(teller.facts().servers) == ["the server at 127.0.0.1:3 leads 1 group"]
+
+
+def test_no_leader_is_shown_while_a_step_waits() -> None:
+    teller = command.Teller(PlainScreen(io.StringIO(), every_s=0.0), CONFIG, Recorder(None))
+    teller(events.LeaderChanged(3.0, 2, 3, "127.0.0.1:3", 4))
+    teller(next(event for event in STORY if isinstance(event, events.Waiting)))
+    assert not teller.facts().servers
+    teller(next(event for event in STORY if isinstance(event, events.Resumed)))
+    assert list(teller.facts().servers) == ["node 3 leads 1 group"]
 
 
 def test_a_worker_of_a_model_that_is_done_says_how_to_start_over(tmp_path: Path) -> None:
