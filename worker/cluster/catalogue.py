@@ -31,6 +31,8 @@ from paramserver.worker.transport.retry import Backoff, BackoffOptions
 GROUP = 0
 ATTEMPT_TIMEOUT_S = 5.0
 """Of one attempt at one server, where claims and opens wait until every data group has followed."""
+CUT_ATTEMPT_TIMEOUT_S = 30.0
+"""A cut waits until the groups have a pin of every model, which takes some milliseconds each."""
 BACKOFF = BackoffOptions(first_ms=10, most_ms=250)
 
 T = TypeVar("T")
@@ -457,6 +459,7 @@ class Catalogue:
     async def _try(self, method: Method, request: Any, final: frozenset[Reason] = frozenset()) -> Any:
         """Try until there is an answer, or a Refusal that is final by itself or because its reason is in `final`."""
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
+        timeout_s = CUT_ATTEMPT_TIMEOUT_S if method is Method.BACKUP else ATTEMPT_TIMEOUT_S
         turn = 0
         while True:
             route = self._routes.get(GROUP)
@@ -464,13 +467,12 @@ class Catalogue:
                 route = self._anyone(turn)
                 turn += 1
             try:
-                answer = await self._unless_moved(
-                    route, self._network.call(route.address, method, request, ATTEMPT_TIMEOUT_S)
-                )
+                answer = await self._unless_moved(route, self._network.call(route.address, method, request, timeout_s))
             except Refusal as refusal:
                 if refusal.reason in final or not transient(refusal):
                     raise
-                self.problem = refusal.message
+                if not (self.problem and refusal.reason is Reason.NOT_LEADER and refusal.leader_address):
+                    self.problem = refusal.message  # what the leader said explains more than the way back to it
                 self._routes.suspect(route)
                 if refusal.reason is Reason.NOT_LEADER and self._routes.hint(
                     group=GROUP, term=refusal.term, address=refusal.leader_address

@@ -3,10 +3,11 @@ pinned-step).
 
 All data groups stand still for a few round trips: their leaders finish the sums that they have, and take no further
 contributions. Meanwhile group 0 pins every trained model at the highest version that one of its blocks has, in one
-command, and the groups note the pins. Then each group says whether it stood still all the time; if one did not, because
-its leader changed or the time was up, there was no such moment, and the cut has to be taken again. Invariants: what a
-client saw before it began a step that is in the cut is in the cut, too; nobody waits longer than the groups' own bound,
-whoever dies. Must not know: how nodes are reached, what is done with the pins.
+command, and the groups note the pins of models that have workers. Then each group says whether it stood still all the
+time; if one did not, because its leader changed or the time was up, there was no such moment, and the cut has to be
+taken again. The other pins are placed while training goes on: there may be a thousand, and nobody steps those models.
+Invariants: what a client saw before it began a step that is in the cut is in the cut, too; nobody waits longer than the
+groups' own bound, whoever dies. Must not know: how nodes are reached, what is done with the pins.
 """
 
 from __future__ import annotations
@@ -73,6 +74,8 @@ class Cuts:
                     if _groups(self._machine.models) != groups:
                         raise _again("a model came or went meanwhile")
                     cut = await self._pin(session, paused)
+                    pinned = [cut.models[model] for model in sorted(cut.pinned) if model in cut.models]
+                    await _all(self._placed(one) for one in pinned if any(lease.held for lease in one.leases))
             except TimeoutError:
                 raise _again(f"the groups did not stand still together within {STILL_S:g} s") from None
             finally:
@@ -80,6 +83,8 @@ class Cuts:
                 await asyncio.wait([resuming])
             if failed := resuming.result():
                 raise _again(str(failed[0]))
+            for one in pinned:  # one at a time, because each command of the reconciler wakes all who wait
+                await self._placed(one)
             return cut
 
     async def _resume(self, leaders: Iterable[ObservedGroup]) -> list[BaseException]:
@@ -99,19 +104,26 @@ class Cuts:
             TakeCut(session, tuple(PinModel(one.model, one.generation, steps.get(one.model, 0)) for one in trained))
         )
         models, tokens = self._machine.models, tuple(self._machine.placement.tokens.values())
-        pinned = frozenset(one.model for one in trained)
+        return Cut(models, frozenset(one.model for one in trained), tokens)
 
-        def placed(number: int) -> Callable[[Model], bool | None]:
-            def look(now: Model) -> bool | None:
-                if now.pin is None or now.pin.number != number or now.pin.stage is PinStage.ENDED:
-                    raise _again(f"the pin of {now.spec.name!r} ended before it was placed")
-                return True if now.pin.stage is PinStage.PLACED else None
+    async def _placed(self, model: Model) -> None:
+        """Wait until every group keeps the version that the model is pinned at. A group that has gone past it has the
+        pin moved to a later one, which is of another moment."""
+        pin, name = model.pin, model.spec.name
 
-            return look
+        def look(now: Model) -> bool | None:
+            if pin is None or now.pinned is None or now.pinned.number != pin.number:
+                raise _again(f"the pin of {name!r} ended before it was placed")
+            if now.pinned.step != pin.step:
+                raise _again(f"{name!r} went on before its pin was placed")
+            return True if now.pinned.stage is PinStage.PLACED else None
 
-        pins = {model: one.pin.number for model in pinned if (one := models.get(model)) and one.pin}
-        await _all(self._reconciler.until(model, placed(number)) for model, number in pins.items())
-        return Cut(models, pinned, tokens)
+        try:
+            await self._reconciler.until(model.model, look)
+        except Refusal as refusal:
+            if refusal.reason is Reason.NOT_FOUND:
+                raise _again(f"{name!r} was deleted meanwhile") from None
+            raise
 
 
 def _trained(models: Mapping[ModelId, Model]) -> list[Model]:

@@ -353,9 +353,19 @@ class CatalogueLeader:
         self._authenticate(caller)
         if leadership.cuts is None:
             raise Refusal(Reason.NOT_READY, "this server cannot reach other nodes")
-        cut = await leadership.cuts.take(caller.session)
+        renewing = asyncio.create_task(self._keep_pins(caller.session))
+        try:
+            cut = await leadership.cuts.take(caller.session)
+        finally:
+            renewing.cancel()
         self._renew_pins(caller.session)
         return cut
+
+    async def _keep_pins(self, session: SessionId) -> None:
+        """While a cut is taken: its caller cannot renew pins that it has not been told of."""
+        while True:
+            await asyncio.sleep(self.lease_ms / 4 / 1000)
+            self._renew_pins(session)
 
     async def _take_cut(self, command: TakeCut) -> None:
         """The published versions of that moment are held until the caller says by itself that it reads them."""

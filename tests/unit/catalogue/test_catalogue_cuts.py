@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from paramserver.server.catalogue import cuts, pins
 from paramserver.server.catalogue.commands import Envelope, PinModel, TakeCut, decode, encode
 from paramserver.server.catalogue.leases import PIN_LIFE_MS, LeaseClock
+from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Pin, PinStage
+from paramserver.server.shard.commands import PinShard, Small
 from paramserver.wire.errors import Reason, Refusal
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
 from tests.unit.catalogue.test_catalogue_pins import Groups
@@ -39,13 +44,16 @@ class Nodes:
             raise Refusal(Reason.CONFLICT, f"group {observed.group} had another leader")
 
 
+def cuts_of(world: World, nodes: Any) -> Any:
+    return cuts.Cuts(world.machine, nodes, world.leader.require_leadership().reconciler, world.leader.commit)
+
+
 def test_a_cut_is_taken_again_if_a_group_did_not_stand_still() -> None:
     async def story(world: World) -> None:
         model = await world.opened()
         versions = {1: 5, 2: 6, 3: 5}
         nodes, groups = Nodes(versions), Groups(world, versions)
-        reconciler = world.leader.require_leadership().reconciler
-        taking: Any = cuts.Cuts(world.machine, nodes, reconciler, world.leader.commit)  # type: ignore[arg-type]
+        taking = cuts_of(world, nodes)
         nodes.moved.add(2)
         failed = await refused(taking.take(7))
         assert (failed.retryable, "group 2 had another leader" in failed.message) == (True, True)
@@ -56,6 +64,61 @@ def test_a_cut_is_taken_again_if_a_group_did_not_stand_still() -> None:
         assert set(groups.pins.values()) == {(2, 6)}
         other = await refused(taking.take(8))
         assert "is being saved by another" in other.message
+
+    run(story)
+
+
+@pytest.mark.parametrize("trained", [False, True])
+def test_groups_stand_still_only_for_pins_of_models_that_have_workers(trained: bool) -> None:
+    """With a thousand models, placing all pins took longer than groups stand still, and no backup could be made."""
+
+    async def story(world: World) -> None:
+        model = await world.opened()
+        if trained:
+            await world.leader.claim_rank(world.caller(), model.model, 1, 0)
+        versions = {1: 5, 2: 5, 3: 5}
+        nodes, groups = Nodes(versions), Groups(world, versions)
+
+        def answer(group: int, command: Small) -> ShardReply | Refusal:
+            if isinstance(command, PinShard) and nodes.standing and not trained:
+                return Refusal(Reason.NOT_READY, "a thousand others come first")
+            assert bool(nodes.standing) == trained
+            return groups.answer(group, command)
+
+        world.answer = answer
+        await cuts_of(world, nodes).take(7)
+        assert groups.pins == dict.fromkeys(versions, (1, 5))
+
+    run(story)
+
+
+def test_a_cut_is_taken_again_if_a_model_went_on_before_its_pin_was_placed() -> None:
+    async def story(world: World) -> None:
+        model = await world.opened()
+        versions = {1: 5, 2: 5, 3: 5}
+        taking, groups = cuts_of(world, Nodes(versions)), Groups(world, versions, runs=1)
+        failed = await refused(taking.take(7))
+        assert (failed.retryable, "went on before its pin was placed" in failed.message) == (True, True)
+        groups.runs = 0
+        assert (await taking.take(7)).models[model.model].pin.step == max(versions.values())
+
+    run(story)
+
+
+def test_pins_do_not_end_while_a_long_cut_is_taken() -> None:
+    async def story(world: World) -> None:
+        await world.opened()
+        versions = {1: 5, 2: 5, 3: 5}
+        groups = Groups(world, versions)
+        world.leader.require_leadership().cuts = cuts_of(world, Nodes(versions))
+        world.answer = lambda *_: Refusal(Reason.NOT_READY, "a thousand others come first")
+        taking = asyncio.create_task(world.leader.cut(world.caller()))
+        for _ in range(30):  # three leases
+            await asyncio.sleep(0.1)
+            world.now_ms += 100
+        world.answer = groups.answer
+        await taking
+        assert groups.pins == dict.fromkeys(versions, (1, 5))
 
     run(story)
 
