@@ -84,6 +84,7 @@ def test_every_call_says_that_the_process_forked() -> None:
             "Model.leave": model.leave,
             "Model.round": lambda: model.round,
             "Model.step": lambda: model.step,
+            "Model.rounds": lambda: next(model.rounds(9)),
             "Model.steps": lambda: next(model.steps(9)),
             "Future.result": future.result,
             "Future.done": future.done,
