@@ -27,9 +27,8 @@ def places(address: str) -> list[Place]:
     host, port = split(address)
     problem = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     usable: list[Place] = []
-    for family, kind, protocol, _, where in socket.getaddrinfo(
-        host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-    ):
+    found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    for family, kind, protocol, _, where in dict.fromkeys(found):  # /etc/hosts may have a line twice
         try:
             with socket.socket(family, kind, protocol) as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -45,6 +44,15 @@ def places(address: str) -> list[Place]:
     if not usable:
         raise problem
     return usable
+
+
+def listening(place: Place, backlog: int) -> socket.socket:
+    """A socket that listens there, and does not block. At `[::]` it takes IPv4, too. Raises `OSError`."""
+    family, where = place
+    both = family == socket.AF_INET6 and where[0] == "::" and socket.has_dualstack_ipv6()
+    made = socket.create_server(where, family=family, backlog=backlog, dualstack_ipv6=both)
+    made.setblocking(False)
+    return made
 
 
 def written(place: Place) -> str:

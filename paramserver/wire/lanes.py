@@ -96,11 +96,12 @@ def decode_answer(data: bytes) -> bool:
 def connect(host: str, offer: Offer, *, timeout_s: float, certificates: Certificates | None = None) -> Lane:
     """The client's end; under TLS with `certificates`. `timeout_s`: until somebody takes the connection. Raises
     `OSError` where the way is shut, or somebody else answers."""
+    host = host.removesuffix(".")  # names in /etc/hosts and in certificates have none
     connection = socket.create_connection((host, offer.port), timeout_s)
     connection.settimeout(ANSWER_S)
     try:
         if certificates is not None:
-            connection = secure_blocking(connection, certificates.current().client, host.removesuffix("."))
+            connection = secure_blocking(connection, certificates.current().client, host)
         connection.sendall(_HELLO + offer.key)
         if connection.recv(len(_WELCOME), socket.MSG_WAITALL) != _WELCOME:
             raise LaneBroken("it was not taken up")

@@ -69,7 +69,7 @@ def _known(reason: str) -> str:
 def explain(address: str, ours: Certificates | None) -> str:
     """Why a server that listens is not reached, where that is due to TLS; else empty. Blocks for up to some seconds."""
     host, _, port = address.rpartition(":")
-    host = host.strip("[]")
+    host = host.strip("[]").removesuffix(".")
     try:
         connection = socket.create_connection((host, int(port)), EXPLAIN_S)
     except OSError:
@@ -80,7 +80,7 @@ def explain(address: str, ours: Certificates | None) -> str:
         context = ours.context(ssl.PROTOCOL_TLS_CLIENT)
         context.maximum_version = ssl.TLSVersion.TLSv1_2  # of later ones gRPC does not log what a client objects to
         try:
-            context.wrap_socket(connection, server_hostname=host.removesuffix(".")).close()
+            context.wrap_socket(connection, server_hostname=host).close()
         except (ssl.SSLEOFError, TimeoutError):
             return ""  # it is overloaded, or stopping
         except ssl.SSLError as error:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.descriptors import RESERVE
-from paramserver.consensus.transport.addresses import places
+from paramserver.consensus.transport.addresses import listening, places
 from paramserver.consensus.transport.codec import decode, verified
 from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.interface import Channel, Envelope, Post, Receiver
@@ -79,10 +79,7 @@ class FrameListener:
 
     def listen(self, address: str) -> int:
         """Take connections at host:port; returns the port. Raises `OSError`."""
-        family, where = places(address)[0]
-        both = family == socket.AF_INET6 and where[0] == "::" and socket.has_dualstack_ipv6()
-        self._socket = socket.create_server(where, family=family, backlog=BACKLOG, dualstack_ipv6=both)
-        self._socket.setblocking(False)
+        self._socket = listening(places(address)[0], BACKLOG)
         self._start()
         return int(self._socket.getsockname()[1])
 

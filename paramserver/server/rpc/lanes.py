@@ -23,6 +23,7 @@ from typing import TypeVar
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.mailbox import PostLetter
+from paramserver.consensus.transport.addresses import listening, places
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
 from paramserver.server.rpc.outbox import Outbox
@@ -90,14 +91,7 @@ class LaneListener:
 
     def listen(self, address: str) -> None:
         """Take connections at host:port. Raises `OSError`."""
-        host, _, port = address.rpartition(":")
-        host = host.strip("[]")
-        family, _, _, _, where = socket.getaddrinfo(
-            host or None, int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
-        both = family == socket.AF_INET6 and host in ("", "::") and socket.has_dualstack_ipv6()
-        self._socket = socket.create_server(where, family=family, backlog=BACKLOG, dualstack_ipv6=both)
-        self._socket.setblocking(False)
+        self._socket = listening(places(address)[0], BACKLOG)
         self.port = self._socket.getsockname()[1]
         self._accept_again()
 
