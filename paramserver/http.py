@@ -22,6 +22,9 @@ from paramserver.consensus.transport import addresses
 log = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 64
+BACKLOG = 128
+ACCEPT_PAUSE_S = 1.0
+"""After a connection could not be taken."""
 REQUEST_BYTES_MAX = 16 << 10
 BODIES_MAX = 32
 """Requests with a body that are read and answered at a time. Others wait, and nothing of them is read."""
@@ -105,7 +108,7 @@ class HttpServer:
         self._names = names
         self._bodies = asyncio.Semaphore(BODIES_MAX)
         self._sockets: list[socket.socket] = []
-        self._servers: list[asyncio.Server] = []
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._open: set[asyncio.Task[None]] = set()
         self._idle: set[asyncio.Task[None]] = set()
         """Of these connections no request is being answered."""
@@ -113,12 +116,13 @@ class HttpServer:
 
     def bind(self, address: str) -> None:
         """Raises `OSError`."""
-        for family, where in addresses.places(address):
-            self._sockets.append(socket.create_server(where, family=family))
+        for place in addresses.places(address):
+            self._sockets.append(addresses.listening(place, BACKLOG))
 
     async def start(self) -> None:
+        self._loop = asyncio.get_running_loop()
         for one in self._sockets:
-            self._servers.append(await asyncio.start_server(self._serve, sock=one, limit=REQUEST_BYTES_MAX))
+            self._accept_again(one)
 
     def close(self) -> None:
         self._close_door()
@@ -137,18 +141,39 @@ class HttpServer:
             await asyncio.wait(self._open)
 
     def _close_door(self) -> None:
-        for server in self._servers:
-            server.close()
-        for one in self._sockets:
+        while self._sockets:
+            one = self._sockets.pop()
+            if self._loop is not None:
+                self._loop.remove_reader(one)
             one.close()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept_again(self, listening: socket.socket) -> None:
+        if listening in self._sockets:
+            asyncio.get_running_loop().add_reader(listening, self._accept, listening)
+
+    def _accept(self, listening: socket.socket) -> None:
+        """Not asyncio's own, which logs thousands of tracebacks a second while there is no file descriptor."""
+        loop = asyncio.get_running_loop()
+        try:
+            connection, _ = listening.accept()
+        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            return
+        except OSError as error:
+            log.error("cannot take a connection for HTTP: %s", error)
+            loop.remove_reader(listening)
+            loop.call_later(ACCEPT_PAUSE_S, self._accept_again, listening)
+            return
+        if len(self._open) >= self._connections_max:
+            connection.close()
+            return
+        task = loop.create_task(self._serve(connection))
+        self._open.add(task)
+        task.add_done_callback(self._open.discard)
+
+    async def _serve(self, connection: socket.socket) -> None:
         task = asyncio.current_task()
         assert task is not None
-        if len(self._open) >= self._connections_max:
-            writer.transport.abort()
-            return
-        self._open.add(task)
+        reader, writer = await asyncio.open_connection(sock=connection, limit=REQUEST_BYTES_MAX)
         try:
             wait_s = TIMEOUT_S
             while await self._exchange(task, reader, writer, wait_s):
@@ -158,7 +183,6 @@ class HttpServer:
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
             pass  # it is gone, or not worth waiting for
         finally:
-            self._open.discard(task)
             with contextlib.suppress(OSError):
                 writer.transport.abort()
 

@@ -26,7 +26,7 @@ address=...` when it answers; logs go to standard error."""
 EPILOG = """\
 example, with my_model.py beside it, which has `def predict(weights, inputs)`:
   paramserver serve policy --module my_model:predict --servers 127.0.0.1:7101
-  curl -d '[[1, 2, 3]]' http://127.0.0.1:8000/predict
+  curl --noproxy '*' -d '[[1, 2, 3]]' http://127.0.0.1:8000/predict
 
 what `paramserver worker` trains, on images as they are in its data:
   paramserver serve digits --data digits --servers 127.0.0.1:7101
@@ -85,11 +85,13 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if values["data"] is not None:
         blas.one_thread()
 
+    from paramserver.consensus.descriptors import raise_limit
     from paramserver.logs import log_to_stderr
     from paramserver.serving.replica import CannotUse
     from paramserver.serving.service import Service
 
     log_to_stderr()
+    raise_limit()  # the usual 1,024 are less than its connections
     make = _maker(values)
     try:
         service = Service(

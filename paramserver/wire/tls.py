@@ -95,7 +95,7 @@ class Certificates:
         self._paths = [os.path.expanduser(path) for path in (files.ca, files.cert, files.key)]
         self._lock = threading.Lock()
         self._looked_s = time.monotonic()
-        self._stamp = self._stamps()
+        self._stamp = self._refused = self._stamps()
         self._loaded = self._load()
 
     def current(self) -> Loaded:
@@ -110,12 +110,14 @@ class Certificates:
         stamp = self._stamps()
         if stamp == self._stamp:
             return
-        self._stamp = stamp
         try:
             self._loaded = self._load()
-        except BadCertificates as error:
-            log.warning("the certificates were changed, and the ones before stay in use: %s", error)
+        except (BadCertificates, OSError) as error:  # tried again: it may be a file descriptor that is lacking
+            if stamp != self._refused:
+                log.warning("the certificates were changed, and the ones before stay in use: %s", error)
+            self._refused = stamp
         else:
+            self._stamp = stamp
             log.info("took up the new certificate in %s", self.files.cert)
 
     def _stamps(self) -> list[tuple[int, ...]]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
@@ -142,3 +144,23 @@ def test_at_the_end_requests_that_run_are_answered(monkeypatch: pytest.MonkeyPat
             await ending
 
     run(work)
+
+
+def test_without_file_descriptors_it_says_so_once_and_goes_on(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def none_left(_: socket.socket) -> None:
+        asyncio.get_running_loop().call_soon(monkeypatch.undo)
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def work() -> None:
+        async with serving() as (_, port):
+            monkeypatch.setattr(http, "ACCEPT_PAUSE_S", 0.01, raising=False)
+            monkeypatch.setattr(socket.socket, "accept", none_left)
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
+            assert (await answer(reader))[0] == 200
+            writer.close()
+
+    run(work)
+    assert caplog.messages == ["cannot take a connection for HTTP: [Errno 24] Too many open files"]

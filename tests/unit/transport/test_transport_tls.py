@@ -1,6 +1,7 @@
 """Sockets under TLS are used as plain ones: by event loops, by threads, and by two threads at a time."""
 
 import asyncio
+import errno
 import os
 import socket
 import threading
@@ -289,6 +290,21 @@ def test_grpc_takes_files_with_a_byte_order_mark(folder: Path, tmp_path: Path) -
 def test_files_in_utf_16_are_called_that(folder: Path, tmp_path: Path, encoding: str) -> None:
     with pytest.raises(BadCertificates, match=r"ca\.crt is in UTF-16; save it again"):
         Certificates(saved_as(folder, tmp_path, encoding))
+
+
+def test_new_files_that_could_not_be_opened_are_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def none_left(*_: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr("paramserver.wire.tls.LOOK_S", 0.0)
+    certificates.create(tmp_path, [HOST], days=1)
+    shown = Certificates(files(tmp_path))
+    before = shown.current()
+    certificates.create(tmp_path, [HOST], days=2)
+    with monkeypatch.context() as patch:
+        patch.setattr("paramserver.wire.tls.open", none_left, raising=False)
+        assert shown.current() is before
+    assert shown.current().cert == (tmp_path / f"{HOST}.crt").read_bytes() != before.cert
 
 
 def test_files_may_lie_in_the_home_folder(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
