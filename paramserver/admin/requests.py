@@ -23,7 +23,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.block_runs import blocks_in, runs_of
 from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
-from paramserver.wire.identity import ClusterIdentity, Metadata
+from paramserver.wire.identity import ClusterIdentity
+from paramserver.wire.one_cluster import identity_of
 
 ATTEMPT_TIMEOUT_S = 5.0
 LEARN_TIMEOUT_S = 5.0
@@ -169,7 +170,7 @@ class Admin:
 
     servers: Sequence[str]
     timeout_s: float = 30.0
-    _cluster: Metadata = ()
+    _cluster: ClusterIdentity | None = None
     """Names the cluster in each call, once a server has said which it is."""
     _leader: str = ""
     _session: int = 0
@@ -178,7 +179,12 @@ class Admin:
     _secret: bytes = field(default_factory=lambda: secrets.token_bytes(32))
 
     def members(self) -> ClusterView:
-        return _view(self._ask("Members", pb.MembersRequest()))
+        view = _view(self._ask("Members", pb.MembersRequest()))
+        assert self._cluster is not None
+        # While a command waits for its change, nodes and their folders may be replaced.
+        folders = {bytes.fromhex(one.node_uuid) for one in view.nodes if one.node_uuid and one.state != "removed"}
+        self._cluster = ClusterIdentity(self._cluster.cluster, frozenset(folders))
+        return view
 
     def change(self, request: pb.ReshapeRequest, *, dry_run: bool = False) -> PlannedChange:
         """`request` says what to change; session, sequence number and `dry_run` are filled in here."""
@@ -250,7 +256,7 @@ class Admin:
     def _ask(self, method: str, request: Any) -> Any:
         """Ask group 0's leader. A request that is sent again is executed once."""
         deadline = time.monotonic() + self.timeout_s
-        self._learn()
+        self._cluster = self._cluster or self._identity()
         waiting = list(dict.fromkeys([self._leader, *self.servers])) if self._leader else list(self.servers)
         said: dict[str, str] = {}
         turn = 0
@@ -263,8 +269,13 @@ class Admin:
                     f"group 0's leader did not answer within {self.timeout_s:g} s ({reasons})",
                     "paramserver status --servers ... shows who answers; group 0 needs a majority of its nodes",
                 )
+            attempt_s = min(left_s, ATTEMPT_TIMEOUT_S)
             try:
-                answer = self._call(address, method, request, min(left_s, ATTEMPT_TIMEOUT_S))
+                if self._cluster is None:  # no request goes out without the name of its cluster
+                    described = self._call(address, "DescribeCluster", pb.DescribeClusterRequest(), attempt_s)
+                    self._cluster = self._identity() or identity_of(described)
+                    continue
+                answer = self._call(address, method, request, attempt_s)
             except Refusal as refusal:
                 # With a field it is about the server that was asked, otherwise about one that the request names.
                 if refusal.reason is Reason.WRONG_CLUSTER and refusal.field and len(waiting) > 1:
@@ -289,23 +300,22 @@ class Admin:
             self._leader = address
             return answer
 
-    def _learn(self) -> None:
-        """Find out which cluster the servers belong to. Raises `Refused` if they belong to different ones."""
-        if self._cluster:
-            return
+    def _identity(self) -> ClusterIdentity | None:
+        """Of the cluster that the servers belong to; None if none answers. Raises `Refused` if they belong to different
+        ones."""
         try:
             found = cluster_of(self.servers, timeout_s=min(self.timeout_s / 2, LEARN_TIMEOUT_S))
         except Refusal as refusal:
             raise Refused(refusal.message, refusal.hint, code=refusal.code) from None
-        if found is not None:
-            # Without the ids of data folders, because the request may be to replace all of them.
-            self._cluster = ClusterIdentity(found.cluster).metadata()
+        return None if found is None else identity_of(found)
 
     def _call(self, address: str, method: str, request: Any, timeout_s: float) -> Any:
         with open_channel(address) as channel:
-            stub: Any = services.CatalogueStub(channel) if method == "OpenSession" else services.AdminStub(channel)
+            of_catalogue = method in ("OpenSession", "DescribeCluster")
+            stub: Any = services.CatalogueStub(channel) if of_catalogue else services.AdminStub(channel)
+            metadata = () if self._cluster is None else self._cluster.metadata()
             try:
-                return getattr(stub, method)(request, timeout=timeout_s, metadata=self._cluster)
+                return getattr(stub, method)(request, timeout=timeout_s, metadata=metadata)
             except grpc.RpcError as error:
                 raise _refusal(error, address) from None
 

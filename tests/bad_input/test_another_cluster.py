@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.admin.requests import Admin, Refused
 from paramserver.lab.cluster import Cluster
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.channels import open_channel
@@ -98,6 +99,8 @@ def test_a_client_notices_that_its_cluster_was_begun_anew() -> None:
         zeros = {"w": np.zeros(8, np.float32)}
         how: Any = {"optimizer": paramserver.sgd(1.0), "ranks": 1, "rank": 0, "initial": zeros}
         model = old.model("mine", {"w": (8,)}, **how)
+        admin = Admin([cluster.endpoints])
+        admin.members()
         cluster.kill(1)
         shutil.rmtree(cluster.data_folder(1))
         cluster.start_server(1)
@@ -107,4 +110,7 @@ def test_a_client_notices_that_its_cluster_was_begun_anew() -> None:
             for call in (old.models, lambda: old.delete("mine"), lambda: model.push_pull(zeros).result()):
                 with pytest.raises(paramserver.errors.FailedPrecondition, match="was begun anew"):
                     call()
+            for request in (admin.members, lambda: admin.restore_tokens([])):
+                with pytest.raises(Refused, match="was begun anew"):
+                    request()
             assert [(one.name, one.ranks_held) for one in new.models()] == [("mine", 0)]

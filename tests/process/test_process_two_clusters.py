@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 import paramserver
-from paramserver.admin import status
+from paramserver.admin import requests, status
 from paramserver.admin.requests import Admin, Refused
 from paramserver.lab.cluster import PARAMSERVER, Cluster
 from tests.process.small import SMALL
@@ -90,3 +90,12 @@ def test_a_node_whose_address_another_cluster_has_is_missed(clusters: dict[str, 
     finally:
         other.kill()
         first.start_server(2)
+
+
+def test_servers_that_answer_late_are_told_apart_too(
+    clusters: dict[str, Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As when a script starts a command beside its servers."""
+    monkeypatch.setattr(requests, "cluster_of", lambda *_, **__: monkeypatch.undo())  # nobody answers at first
+    with pytest.raises(Refused, match="the servers belong to different clusters"):
+        Admin([clusters[A].addresses[1], clusters[B].addresses[1]]).members()
