@@ -263,3 +263,18 @@ def test_a_name_that_no_model_has_is_not_found(client: paramserver.Client, name:
         with pytest.raises(errors.NotFound) as caught:
             call(name)
         assert f"no model {name!r}" in str(caught.value)
+
+
+def test_a_follower_goes_on_with_a_model_that_is_trained_anew(client: paramserver.Client) -> None:
+    """As after the command that starts a finished training over."""
+
+    def train(steps: int) -> None:
+        with client.model("anew", FIRST, optimizer=paramserver.sgd(1), rank=0, initial=FIRST) as model:
+            for _ in range(steps):
+                model.push(FIRST).result()
+
+    following = paramserver.Subscriber(client, "anew").follow(timeout=60)
+    for steps in (3, 1):
+        train(steps)
+        assert next(following).version == steps
+        client.delete("anew")

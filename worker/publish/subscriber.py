@@ -427,7 +427,8 @@ class Subscriber:
             left = max(0.001, end - time.monotonic())
             if version is not None:
                 return model.pull_later(version=version, timeout=left)
-            same = newer_than is not None and newer_than[0] == model._engine.model.generation
+            anew = self._core.seen == NOTHING
+            same = newer_than is not None and newer_than[0] == model._engine.model.generation and not anew
             least = max(newer_than[1] if newer_than is not None and same else -1, min_version - 1)
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
 
@@ -467,6 +468,11 @@ class Subscriber:
                     raise
                 stale, self._trained = self._trained, None
                 yield stale.close  # a checkpoint was loaded: there is another generation
+            except NotFound:  # it was deleted, and steps begin anew with the next model of that name
+                gone, self._trained, self._core.seen = self._trained, None, NOTHING
+                if time.monotonic() >= end:
+                    raise
+                yield gone.close if gone is not None else min(LOOK_S_MAX, max(0.0, end - time.monotonic()))
 
     def _result(self, waiting: Waiting[T]) -> T:
         """Wait on this thread."""
