@@ -279,7 +279,7 @@ def _put(array: Any, values: npt.NDArray[np.float32], streams: Mapping[int, Any]
 def _as(dtype: np.dtype[Any], values: npt.NDArray[np.float32]) -> npt.NDArray[Any]:
     """Weights in the type of a destination, rounded to nearest; uint16 stands for the bits of bfloat16."""
     if dtype != np.uint16:
-        with np.errstate(over="ignore"):
+        with np.errstate(all="ignore"):
             return values.astype(dtype, copy=False)
     rounded = encode(Codec.BF16, np.ascontiguousarray(values).reshape(-1))
     return np.frombuffer(rounded, np.uint16).reshape(values.shape)

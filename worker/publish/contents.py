@@ -213,7 +213,7 @@ def _typed(name: str, array: Array, bits: str, dtype: str | None, non_finite: No
     if kind in FLOATS and (wanted := ROUNDED[dtype] or kind) != kind:
         values = widened(array) if kind == BF16 else array
         kind = wanted
-        with np.errstate(over="ignore"):  # what the type cannot hold becomes infinite, and is refused below
+        with np.errstate(all="ignore"):  # what the type cannot hold becomes infinite, and is refused below
             if kind == BF16:
                 flat = np.ascontiguousarray(values, FLOAT).reshape(-1)
                 array = np.frombuffer(encode(Codec.BF16, flat), TYPES[BF16]).reshape(array.shape)

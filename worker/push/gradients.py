@@ -220,7 +220,7 @@ class GradientPreparer:
             self._none_frozen(host)
             host = {**host, **self._zeros}
         try:
-            with np.errstate(over="ignore"):  # what float32 cannot hold is infinite, which is judged as such
+            with np.errstate(all="ignore"):  # what float32 cannot hold is infinite, which is judged as such
                 return layout.flatten(host, out=self._own() if into is None else into)
         except Refusal as refusal:
             raise to_error(refusal) from None
@@ -239,7 +239,7 @@ class GradientPreparer:
             elif array.dtype.kind != "f":
                 problems.append(f"tensor {name!r}: expected floats, received {array.dtype}")
             else:
-                with np.errstate(over="ignore"):
+                with np.errstate(all="ignore"):
                     np.copyto(view, array, casting="same_kind")
         if problems:
             raise InvalidArgument(listed(problems))

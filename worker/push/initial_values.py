@@ -140,8 +140,10 @@ def _laid_out(initial: Initial, layout: Layout) -> Flat:
     """Make the values and copy them into one flat array. Raises InvalidArgument, whose message says that it is about
     initial values, and what `initial` raises."""
     values = initial() if callable(initial) else initial
+    if isinstance(values, Mapping):
+        values = dict(values)  # once: it may read a file for each value
     try:
-        with np.errstate(over="ignore"):  # what float32 cannot hold becomes infinite, and is refused by the servers
+        with np.errstate(all="ignore"):  # what float32 cannot hold becomes infinite, and is refused by the servers
             return layout.flatten(on_host(values, "initial"))
     except Refusal as refusal:
         raise InvalidArgument(f"initial: {refusal.message}", refusal.hint) from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import UserDict
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -209,3 +210,16 @@ def test_a_tensor_on_the_meta_device_is_told_that_it_has_no_values(trainable: bo
 
     with client_of(FakeCluster()) as client, pytest.raises(errors.InvalidArgument, match="meta device has no values"):
         opened(client, 3, {"w": Meta()})
+
+
+def test_values_that_come_from_files_are_read_once() -> None:
+    reads = []
+
+    class Files(UserDict[str, np.ndarray]):
+        def __getitem__(self, name: str) -> np.ndarray:
+            reads.append(name)
+            return super().__getitem__(name)
+
+    with client_of(FakeCluster()) as client:
+        opened(client, 4, Files(ones(4)))
+    assert reads == ["w"]

@@ -215,3 +215,11 @@ def test_blocks_that_were_left_behind_are_read_again(steps: int, monkeypatch: py
         assert found.version == min(found.versions)
         if not left[0]:
             assert max(found.versions) - min(found.versions) <= 1
+
+
+def test_numpy_that_raises_at_every_rounding_tears_nothing(client: Client) -> None:
+    tiny = {name: np.full(shape, 1e-30, np.float32) for name, shape in SHAPES.items()}
+    model, out = client.model("tiny", SHAPES, optimizer=sgd(0.5), initial=tiny), own_arrays(np.float16)
+    with np.errstate(all="raise"):
+        model.pull(out=out)
+    assert not any(array.any() for array in out.values())
