@@ -15,7 +15,8 @@ x-server: &server
   depends_on:
     certs: {condition: service_completed_successfully}
   healthcheck:
-    test: ["CMD", "python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:7191/healthz', timeout=5)"]
+    # Past the web proxy, which Docker hands to containers.
+    test: ["CMD", "python", "-c", "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:7191/healthz', timeout=5)"]
     interval: 10s
     timeout: 6s
     start_period: 60s

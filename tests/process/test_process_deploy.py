@@ -128,7 +128,7 @@ def test_compose(machines: Machines) -> None:
     machines.await_ready(*names)
     kind, *probe = services["server-2"]["healthcheck"]["test"]
     assert kind == "CMD"
-    ended(machines.start(2, "probe", probe, {}))
+    ended(machines.start(2, "probe", probe, {"http_proxy": "http://127.0.0.1:7191"}))  # asked as a proxy, it says 404
     job = services["job"]
     words = [re.sub(r"\$\{STEPS:-\d+\}", STEPS, word) for word in job["command"]]
     ended(machines.start(1, "job", ["paramserver", *words], job["environment"]))
