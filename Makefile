@@ -58,7 +58,8 @@ format: install ## Let ruff format and repair what it can
 	$(BIN)/ruff format .
 
 .PHONY: test
-test: install $(PROTOC_STAMP) ## Lint and every test (about 9 minutes on two cores)
+test: ## Lint and every test (about 9 minutes on two cores)
+	@$(MAKE) --no-print-directory --silent --jobs=2 $(STAMP) $(PROTOC_STAMP)
 	@tools/test.sh
 
 $(JAX_STAMP): tools/jax-requirements.txt
