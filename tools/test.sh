@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Lint, then every test, in two parts beside each other. Files that start servers, kill them and mostly wait go two at
-# a time (a file's tests share their cluster); what they say comes at the end. Tests that compute go two at a time, at a
+# Lint, then every test, in two parts beside each other. Files that start servers, kill them and mostly wait go three
+# at a time (a file's tests share their cluster); what they say comes at the end. Tests that compute go two at a time, at a
 # lower priority: they take the time that the others leave. Runs both parts whatever either says; nothing after lint fails.
 set -u
 cd "$(dirname "$0")/.."
@@ -9,7 +9,7 @@ waiting=(tests/whole tests/process)
 
 if [ "${1:-}" = waiting ]; then
     # In this order: the longest are in tests/whole.
-    exec .venv/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder "${waiting[@]}"
+    exec .venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder "${waiting[@]}"
 fi
 
 computing=()
