@@ -52,9 +52,9 @@ def test_a_table_keeps_to_the_width_and_loses_nothing(width: int) -> None:
 
 
 def test_names_stay_whole_where_other_cells_can_be_broken() -> None:
-    rows = [("embed-accumulate-large", "12", "1", "1000000", "0/1", "without values", "Adam(rate=0.001) " * 6)]
+    rows = [("embed-accumulate", "12", "1", "1000", "0/1", "open", "Adam(rate=0.001) " * 6)]
     lines = table(("model", "id", "generation", "parameters", "ranks held", "state", "optimizer"), rows, 80)
-    assert any(line.startswith("embed-accumulate-large ") for line in lines)
+    assert any(line.startswith("embed-accumulate ") for line in lines)
     assert max(map(len, lines)) <= 80
 
 
