@@ -12,6 +12,7 @@ has values, or is being given them, is never deleted. Must not know: ranks, step
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import shlex
 from collections.abc import Callable, Iterable, Mapping
@@ -23,11 +24,10 @@ import numpy as np
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import Mode, ModelSpec, composed
-from paramserver.wire.versions import SEPARATOR
+from paramserver.wire.versions import SEPARATOR, part_name
 from paramserver.worker.cluster.catalogue import Catalogue, Description
-from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.concurrency.user_threads import apart
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken, SpecMismatch
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 from paramserver.worker.push.initial_values import Initial, Initializer, Replaced
 from paramserver.worker.spec import Spec
 
@@ -163,18 +163,14 @@ class ModelCreator:
             return not await self._removed(found)
         if found.published or found.ranks[0].held or SEPARATOR in found.spec.name:
             return False
-        # Under the publisher's lease nobody else can publish a version between the look and the deletion.
-        lease = RankLease(self._catalogue, found, 0, changed=lambda: None, lost=lambda _: None)
+        with contextlib.suppress(NotFound):
+            await self._catalogue.describe(part_name(found.spec.name, 0))
+            return False  # its parts may have versions, and go only with it
         try:
-            await lease.claim()
-            if (await self._catalogue.describe_again(found)).published:
-                await lease.release()
-                return False
-            await self._catalogue.delete(found, force=True)
-        except RankTaken:
+            with contextlib.suppress(NotFound):  # another client did it
+                await self._catalogue.delete(found, force=False, unpublished=True)
+        except FailedPrecondition:
             return False
-        except NotFound:
-            pass  # another client did it
         return True
 
 

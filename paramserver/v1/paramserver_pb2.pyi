@@ -1654,7 +1654,7 @@ global___ReleasePinResponse = ReleasePinResponse
 @typing.final
 class DeleteModelRequest(google.protobuf.message.Message):
     """Its id is never used again, its name at once. force: although workers hold ranks of it. loading: only if it is one that
-    this session is loading and has not opened.
+    this session is loading and has not opened. unpublished: only if it has no published version.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -1666,6 +1666,7 @@ class DeleteModelRequest(google.protobuf.message.Message):
     GENERATION_FIELD_NUMBER: builtins.int
     FORCE_FIELD_NUMBER: builtins.int
     LOADING_FIELD_NUMBER: builtins.int
+    UNPUBLISHED_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
@@ -1673,6 +1674,7 @@ class DeleteModelRequest(google.protobuf.message.Message):
     generation: builtins.int
     force: builtins.bool
     loading: builtins.bool
+    unpublished: builtins.bool
     def __init__(
         self,
         *,
@@ -1683,8 +1685,9 @@ class DeleteModelRequest(google.protobuf.message.Message):
         generation: builtins.int = ...,
         force: builtins.bool = ...,
         loading: builtins.bool = ...,
+        unpublished: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["force", b"force", "generation", b"generation", "loading", b"loading", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["force", b"force", "generation", b"generation", "loading", b"loading", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session", "unpublished", b"unpublished"]) -> None: ...
 
 global___DeleteModelRequest = DeleteModelRequest
 

@@ -18,7 +18,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker import errors
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
-from paramserver.worker.cluster.rank_lease import RankLease
+from paramserver.worker.cluster.catalogue import Catalogue
 
 FIRST: dict[str, Any] = {"w": np.ones((2, 3), np.float32), "b": np.zeros(3, np.float32)}
 
@@ -185,22 +185,27 @@ def test_a_first_version_that_comes_while_the_name_is_freed_stays(
     client: paramserver.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paramserver.Publisher(client, "late").close()
-    claim = RankLease.claim
+    delete = Catalogue.delete
 
     def publish() -> None:
         with paramserver.connect(client.nodes[1]) as other, paramserver.Publisher(other, "late") as publisher:
             publisher.publish(FIRST, version=1)
 
-    async def claim_second(lease: RankLease) -> int:
+    async def delete_late(*arguments: Any, **options: Any) -> None:
         monkeypatch.undo()
         await asyncio.to_thread(publish)
-        return await claim(lease)
+        await delete(*arguments, **options)
 
-    monkeypatch.setattr(RankLease, "claim", claim_second)
+    monkeypatch.setattr(Catalogue, "delete", delete_late)
     with pytest.raises(errors.SpecMismatch, match="'late' belongs to published weights"):
         trained(client, "late")
     assert paramserver.Subscriber(client, "late").pull().version == 1
-    assert not client.describe("late").ranks[0].held
+
+
+def test_a_name_with_parts_is_not_taken_from_them(client: paramserver.Client) -> None:
+    paramserver.Publisher(client, "in parts", part=(0, 2)).close()
+    with pytest.raises(errors.SpecMismatch, match="'in parts' belongs to published weights"):
+        trained(client, "in parts")
 
 
 def test_a_rank_in_rounds_is_refused_before_the_name_is_taken(client: paramserver.Client) -> None:

@@ -379,8 +379,10 @@ class Catalogue:
         request = pb.DeleteModelRequest(model=model.model, generation=model.generation, loading=True)
         await self._command(Method.DELETE_MODEL, request)
 
-    async def delete(self, model: Description, *, force: bool) -> None:
-        request = pb.DeleteModelRequest(model=model.model, generation=model.generation, force=force)
+    async def delete(self, model: Description, *, force: bool, unpublished: bool = False) -> None:
+        request = pb.DeleteModelRequest(
+            model=model.model, generation=model.generation, force=force, unpublished=unpublished
+        )
         await self._of(model, self._command(Method.DELETE_MODEL, request))
 
     async def models(self) -> list[ModelSummary]:

@@ -99,10 +99,23 @@ class Lifecycle:
         return await self._complete(reconciler, answer.value)
 
     async def delete_model(
-        self, caller: Caller, model: ModelId, generation: int, *, force: bool, loading: bool = False
+        self,
+        caller: Caller,
+        model: ModelId,
+        generation: int,
+        *,
+        force: bool,
+        loading: bool = False,
+        unpublished: bool = False,
     ) -> None:
-        """Returns when every data group has dropped it. `loading`: delete it only while this caller still loads it."""
+        """Returns when every data group has dropped it. `loading`: delete it only while this caller still loads it.
+        `unpublished`: only if it has neither a published version nor a publisher."""
         reconciler = self._leader.require_leadership().reconciler
+        # Nothing waits between this look and the proposal. A version needs a lease that was granted here before, and
+        # a claim that is still ahead in the log makes the command itself fail.
+        found = self._machine.models.get(model) if unpublished else None
+        if found is not None and (found.published or found.leases[0].held):
+            raise Refusal(Reason.CONFLICT, f"{found.spec.name!r} has a version or a publisher")
         try:
             await self._leader.commit_for(caller, DeleteModel(model, generation, force, loading))
         except NotApplied as refused:

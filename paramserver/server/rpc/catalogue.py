@@ -158,7 +158,12 @@ class CatalogueService:
     async def _delete_model(self, request: pb.DeleteModelRequest, context: Context) -> pb.DeleteModelResponse:
         caller = _caller(request.session, request.sequence, request.secret)
         await self._leader.lifecycle.delete_model(
-            caller, request.model, request.generation, force=request.force, loading=request.loading
+            caller,
+            request.model,
+            request.generation,
+            force=request.force,
+            loading=request.loading,
+            unpublished=request.unpublished,
         )
         return pb.DeleteModelResponse()
 
