@@ -1,6 +1,7 @@
 """Standard output and error of a command, whose reader may leave at any time, as `head` does.
 
-Invariant: a reader that leaves changes neither the work nor the exit code. Must not import anything heavy.
+Invariant: a reader that leaves changes neither the work nor the exit code. `launch` passes its workers' bytes on
+beside this, and ends its job. Must not import anything heavy.
 """
 
 from __future__ import annotations

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 import paramserver
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.ports import ReservedPorts
 from tests.process.small import SMALL
 
 ROOT = Path(__file__).parents[2]
+LONG_LEASES = ServerOptions(flags=(*SMALL.flags, "--lease-ms", "300000"))
 BEGIN = """
 import asyncio, signal, sys, threading
 import numpy as np
@@ -81,7 +82,7 @@ threading.Thread(target=paramserver.connect, args=(nobody,), daemon=True).start(
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(1, folder=tmp_path_factory.mktemp("cluster"), options=SMALL) as running:
+    with Cluster(1, folder=tmp_path_factory.mktemp("cluster"), options=LONG_LEASES) as running:
         yield running
 
 
@@ -94,9 +95,12 @@ def test_a_program_ends_without_a_word(cluster: Cluster, ending: str) -> None:
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")
 
 
-def test_a_script_that_closes_nothing_leaves_its_rank_free(cluster: Cluster) -> None:
-    """As the README's does: it is run again, or its model is deleted, the moment that it has ended."""
-    script = BEGIN + "model = model_of(paramserver.connect(servers))"
-    subprocess.run([sys.executable, "-c", script, cluster.endpoints, "left-open", ""], cwd=ROOT, check=True)
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_script_that_closes_nothing_frees_its_rank_unless_it_crashes(cluster: Cluster, crashes: bool) -> None:
+    """As the README's: it is run again, or its model is deleted, the moment that it has ended."""
+    script = BEGIN + "model = model_of(paramserver.connect(servers))\n" + "1 / 0" * crashes
+    name = f"left-open-{crashes}"
+    ran = subprocess.run([sys.executable, "-c", script, cluster.endpoints, name, ""], cwd=ROOT, capture_output=True)
+    assert ran.returncode == crashes, ran.stderr
     with paramserver.connect(cluster.endpoints) as client:
-        assert not client.describe("left-open").ranks[0].held
+        assert client.describe(name).ranks[0].held == crashes

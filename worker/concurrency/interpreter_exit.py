@@ -1,13 +1,14 @@
 """What happens to clients that are still open when the interpreter ends.
 
-They are closed as at the end of a `with` block, so that the next process finds their ranks free. Daemon threads may
-still be calling them. These threads are about to be stopped anyway, so their calls do not return: an error would only
-be printed. Must not know: clients.
+They are closed, so that the next process finds their ranks free. A script that crashed keeps its ranks: it may be
+started again, and elastic steps would go on without it. Daemon threads may still be calling the clients. These threads
+are about to be stopped anyway, so their calls do not return: an error would only be printed. Must not know: clients.
 """
 
 from __future__ import annotations
 
 import atexit
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -17,7 +18,7 @@ _begun = False
 
 
 class Closable(Protocol):
-    def close(self) -> None: ...
+    def close(self, *, release: bool = True) -> None: ...
 
 
 def close_at_end(client: Closable) -> Callable[[], None]:
@@ -29,7 +30,7 @@ def close_at_end(client: Closable) -> Callable[[], None]:
         _begun = True
         found = reference()
         if found is not None:
-            found.close()
+            found.close(release=not hasattr(sys, "last_value"))  # which an uncaught exception sets
 
     atexit.register(close)
     return lambda: atexit.unregister(close)
