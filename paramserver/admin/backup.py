@@ -117,7 +117,11 @@ def create(client: Client, admin: Admin, to: Unfinished, *, timeout_s: float, re
     AdminError, ParameterServerError; what is done by then stays, and the next call goes on behind it."""
     view = _led(admin)
     for _ in range(CUTS_MAX):
-        with _patiently("the backup", lambda: Cut(client), report) as cut:
+        try:
+            cut = _patiently("the backup", lambda: Cut(client), report)
+        except NotFound:
+            raise BackupError("models were deleted during every attempt to begin", GO_ON) from None
+        with cut:
             to.begin(client.cluster, [one.node_uuid for one in view.nodes])
             try:
                 return _write(client, to, cut, timeout_s, report)
