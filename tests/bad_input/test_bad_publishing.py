@@ -278,8 +278,12 @@ def test_a_follower_goes_on_with_a_model_that_is_trained_anew(client: paramserve
             for _ in range(steps):
                 model.push(FIRST).result()
 
+    def publish(version: int) -> None:
+        with paramserver.Publisher(client, "anew") as publisher:
+            publisher.publish(FIRST, version=version)
+
     following = paramserver.Subscriber(client, "anew").follow(timeout=60)
-    for steps in (3, 1):
-        train(steps)
-        assert next(following).version == steps
+    for make, version in ((train, 4), (train, 3), (publish, 2), (train, 1)):
+        make(version)
+        assert next(following).version == version
         client.delete("anew")

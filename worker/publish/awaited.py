@@ -10,6 +10,7 @@ Must not know: how a version gets to the servers, and from there.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from functools import partial
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from paramserver.wire.spec import NonFinite
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
-from paramserver.worker.errors import DeadlineExceeded, ParameterServerError, Unavailable
+from paramserver.worker.errors import DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.futures import Future, settled
 from paramserver.worker.publish import publisher as blocking
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published
@@ -98,10 +99,11 @@ class Subscriber:
         """`paramserver.Subscriber.pull`, awaited: arrays of the shapes that were published. Raises what that does."""
         reader = self._subscriber
         end = reader._end(timeout)
-        found = await settled(reader._start_pull(version, min_version, NOTHING, timeout))
-        if found is None:
-            found = await _awaited(reader._step(version, min_version or 0, None, end))
-        return found
+        while True:
+            found = await settled(reader._start_pull(version, min_version, NOTHING, timeout))
+            with contextlib.suppress(NotFound):
+                return found or await _awaited(reader._step(version, min_version or 0, None, end))
+            timeout = reader._left(end)
 
     async def follow(self, *, timeout: float | None = None) -> AsyncIterator[Weights]:
         """`paramserver.Subscriber.follow`, for `async for`: arrays of the shapes that were published. Raises what that
@@ -116,7 +118,7 @@ class Subscriber:
                     if found is None:
                         found = await _awaited(reader._step(None, 0, reader._seen_step, time.monotonic() + left))
                     break
-                except (DeadlineExceeded, Unavailable):
+                except (DeadlineExceeded, Unavailable, NotFound):
                     if end is not None and time.monotonic() >= end:
                         raise
             yield found

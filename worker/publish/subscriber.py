@@ -156,6 +156,9 @@ class Following:
                 await asyncio.sleep(look_s)
                 look_s = min(2 * look_s, LOOK_S_MAX)
                 continue
+            if self._model not in (0, described.model):
+                newer_than = self.seen = NOTHING  # it was deleted, and versions began anew
+            self._model = described.model
             if described.spec.mode is not Mode.PUBLISHED:
                 return None
             if not may_be_published(self.name):
@@ -163,9 +166,6 @@ class Following:
                     f"{self.name!r} holds the bytes of one version, and gets no others",
                     f"read {self.name.rpartition(SEPARATOR)[0]!r}; pull(version=) chooses a version",
                 )
-            if self._model not in (0, described.model):
-                newer_than = NOTHING  # it was deleted, and versions began anew
-            self._model = described.model
             wanted = self._chosen(described.published, version, min_version, newer_than)
             if wanted is not None:
                 try:
@@ -364,8 +364,11 @@ class Subscriber:
         published. timeout: seconds; None: the client's. Raises Gone (`version` is no longer kept), DeadlineExceeded (it
         says what there is), Closed, Forked."""
         end = self._end(timeout)
-        found = self._calls.result(self._start_pull(version, min_version, NOTHING, timeout))
-        return found or self._result(self._step(version, min_version or 0, None, end))
+        while True:
+            found = self._calls.result(self._start_pull(version, min_version, NOTHING, timeout))
+            with contextlib.suppress(NotFound):
+                return found or self._result(self._step(version, min_version or 0, None, end))
+            timeout = self._left(end)
 
     def _end(self, timeout: float | None) -> float:
         return time.monotonic() + (self._calls.timeout_s if timeout is None else timeout)
@@ -392,7 +395,7 @@ class Subscriber:
                     found = self._calls.result(self._start_pull(None, None, self._core.seen, left))
                     found = found or self._result(self._step(None, 0, self._seen_step, time.monotonic() + left))
                     break
-                except (DeadlineExceeded, Unavailable):
+                except (DeadlineExceeded, Unavailable, NotFound):
                     if end is not None and time.monotonic() >= end:
                         raise
             yield found
@@ -427,8 +430,7 @@ class Subscriber:
             left = max(0.001, end - time.monotonic())
             if version is not None:
                 return model.pull_later(version=version, timeout=left)
-            anew = self._core.seen == NOTHING
-            same = newer_than is not None and newer_than[0] == model._engine.model.generation and not anew
+            same = newer_than is not None and newer_than[0] == model._engine.model.generation
             least = max(newer_than[1] if newer_than is not None and same else -1, min_version - 1)
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
 
@@ -468,11 +470,11 @@ class Subscriber:
                     raise
                 stale, self._trained = self._trained, None
                 yield stale.close  # a checkpoint was loaded: there is another generation
-            except NotFound:  # it was deleted, and steps begin anew with the next model of that name
-                gone, self._trained, self._core.seen = self._trained, None, NOTHING
-                if time.monotonic() >= end:
-                    raise
-                yield gone.close if gone is not None else min(LOOK_S_MAX, max(0.0, end - time.monotonic()))
+            except NotFound:  # it was deleted: the caller waits for the name again
+                gone, self._trained = self._trained, None
+                if gone is not None:
+                    yield gone.close
+                raise
 
     def _result(self, waiting: Waiting[T]) -> T:
         """Wait on this thread."""
