@@ -58,7 +58,7 @@ class Mirror:
             folder.mkdir(parents=True, exist_ok=True)
             tempfile.TemporaryFile(dir=folder).close()  # the first version may be hours away
             latest = folder / LATEST
-            if latest.exists() and not latest.is_symlink():
+            if latest.exists() and not (latest.is_symlink() and _age(latest.resolve())):
                 raise InvalidArgument(f"{str(latest)!r} is there, and no mirror made it", "name another folder")
         except OSError as error:
             cause = "is a file, and a folder is expected" if folder.is_file() else error.strerror or error

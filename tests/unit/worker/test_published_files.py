@@ -97,3 +97,10 @@ def test_a_folder_is_called_one(tmp_path: Path, name: str) -> None:
     (tmp_path / name).mkdir()
     with pytest.raises(InvalidArgument, match="is a folder; name a"):
         read(tmp_path / name)
+
+
+def test_a_link_called_latest_that_no_mirror_made_stays(tmp_path: Path) -> None:
+    (tmp_path / "2024-11").mkdir()
+    (tmp_path / "latest").symlink_to("2024-11")
+    with pytest.raises(InvalidArgument, match="is there, and no mirror made it"):
+        Mirror(tmp_path)
