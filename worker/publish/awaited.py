@@ -102,7 +102,10 @@ class Subscriber:
         while True:
             found = await settled(reader._start_pull(version, min_version, NOTHING, timeout))
             with contextlib.suppress(NotFound):
-                return found or await _awaited(reader._step(version, min_version or 0, None, end))
+                weights: Weights = (
+                    found if found else await _awaited(reader._step(version, min_version or 0, None, end))
+                )
+                return weights
             timeout = reader._left(end)
 
     async def follow(self, *, timeout: float | None = None) -> AsyncIterator[Weights]:

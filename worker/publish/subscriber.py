@@ -156,7 +156,9 @@ class Following:
                 await asyncio.sleep(look_s)
                 look_s = min(2 * look_s, LOOK_S_MAX)
                 continue
-            if self._model not in (0, described.model):
+            # A checkpoint that was loaded has another id as well, but its generation is a higher epoch.
+            loaded = described.spec.mode is not Mode.PUBLISHED and described.generation > self.seen[0]
+            if self._model not in (0, described.model) and not loaded:
                 newer_than = self.seen = NOTHING  # it was deleted, and versions began anew
             self._model = described.model
             if described.spec.mode is not Mode.PUBLISHED:
@@ -334,14 +336,14 @@ class Following:
             with contextlib.suppress(ParameterServerError):
                 await self._to.catalogue.hold(weights)
 
-    def trained(self, found: Tensors, generation: int) -> Weights:
+    def trained(self, found: Tensors, model: Description) -> Weights:
         """A step of a model that is trained, as a version."""
         made, step = packed(found, None, NonFinite.ALLOW), found.version
         with self._taking:
             self._held.whole(made.flat, made.size, made.named)
             contents, changed = self._held.taken(made.size)
-            self.seen = (generation, step)
-        return Weights(contents, step, generation, made.named.hex(), changed)
+            self.seen, self._model = (model.generation, step), model.model
+        return Weights(contents, step, model.generation, made.named.hex(), changed)
 
 
 class Subscriber:
@@ -435,9 +437,9 @@ class Subscriber:
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
 
         while True:
-            found, generation = yield from self._of_model(start, end)
+            found, described = yield from self._of_model(start, end)
             if found is not None:
-                weights: Weights = yield partial(self._core.trained, found, generation)
+                weights: Weights = yield partial(self._core.trained, found, described)
                 return weights
             now = time.monotonic()
             if now >= end:
@@ -451,11 +453,11 @@ class Subscriber:
             smallest = min(model.spec.tensors, key=lambda tensor: tensor.elements).name
             return model.pull_later([smallest], consistency=LINEARIZABLE, timeout=max(0.001, end - time.monotonic()))
 
-        found, generation = yield from self._of_model(start, end)
-        return generation, found.version
+        found, described = yield from self._of_model(start, end)
+        return described.generation, found.version
 
-    def _of_model(self, start: Callable[[Model], Future[T]], end: float) -> Waiting[tuple[T, int]]:
-        """What the call gives that `start` starts, and the model's generation."""
+    def _of_model(self, start: Callable[[Model], Future[T]], end: float) -> Waiting[tuple[T, Description]]:
+        """What the call gives that `start` starts, and the model that it is of."""
         while True:
             try:
                 if self._trained is None:
@@ -464,7 +466,7 @@ class Subscriber:
                         self.name, None, {}, None, None, "fp32", "fp32", Norms(), (), left
                     )
                 model: Model = self._trained
-                return (yield start(model)), model._engine.model.generation
+                return (yield start(model)), model._engine.model
             except FailedPrecondition as error:
                 if isinstance(error, Gone) or self._trained is None:
                     raise
