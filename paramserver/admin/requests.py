@@ -24,7 +24,7 @@ from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.block_runs import blocks_in, runs_of
 from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.wire.identity import ClusterIdentity
-from paramserver.wire.one_cluster import identity_of
+from paramserver.wire.one_cluster import addresses_of, identity_of
 
 ATTEMPT_TIMEOUT_S = 5.0
 LEARN_TIMEOUT_S = 5.0
@@ -172,6 +172,8 @@ class Admin:
     timeout_s: float = 30.0
     _cluster: ClusterIdentity | None = None
     """Names the cluster in each call, once a server has said which it is."""
+    _others: Sequence[str] = ()
+    """Addresses of all its nodes."""
     _leader: str = ""
     _session: int = 0
     _sequence: int = 0
@@ -184,6 +186,7 @@ class Admin:
         # While a command waits for its change, nodes and their folders may be replaced.
         folders = {bytes.fromhex(one.node_uuid) for one in view.nodes if one.node_uuid and one.state != "removed"}
         self._cluster = ClusterIdentity(self._cluster.cluster, frozenset(folders))
+        self._others = [one.address for one in view.nodes if one.state != "removed"]
         return view
 
     def change(self, request: pb.ReshapeRequest, *, dry_run: bool = False) -> PlannedChange:
@@ -293,6 +296,8 @@ class Admin:
                     if said.get(leader):
                         time.sleep(min(PAUSE_S, left_s))
                     continue
+                if refusal.reason is Reason.NOT_LEADER:  # a node that was drained may not know who leads
+                    waiting += [one for one in self._others if one not in waiting and one not in said]
                 turn += 1
                 if turn % len(waiting) == 0:
                     time.sleep(min(PAUSE_S, left_s))
@@ -307,7 +312,10 @@ class Admin:
             found = cluster_of(self.servers, timeout_s=min(self.timeout_s / 2, LEARN_TIMEOUT_S))
         except Refusal as refusal:
             raise Refused(refusal.message, refusal.hint, code=refusal.code) from None
-        return None if found is None else identity_of(found)
+        if found is None:
+            return None
+        self._others = sorted(addresses_of(found))
+        return identity_of(found)
 
     def _call(self, address: str, method: str, request: Any, timeout_s: float) -> Any:
         with open_channel(address) as channel:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.admin.requests import Admin
 from paramserver.admin.status import NodeSnapshot
 from paramserver.cli import entry
 from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster
@@ -91,6 +92,7 @@ def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) 
         assert all(leaving not in nodes and 4 in nodes for nodes in homes(cluster).values())
         cluster.wait_for(lambda: not hosted(cluster, leaving), f"the replicas on node {leaving} to be deleted")
         assert states(cluster)[leaving] == "draining"
+        assert Admin([cluster.addresses[leaving]], timeout_s=120).members().node(4), "one that answers is enough"
 
         do(cluster, "node", "remove", str(leaving))
         assert states(cluster)[leaving] == "removed"

@@ -119,7 +119,7 @@ class Groups:
             _, node, term = hosted.handle.leader()
             return node, term
         term, node = self._announced.get(group, (0, 0))
-        return node, term
+        return (0 if node == self.node else node), term  # it led the group before its replica was moved away
 
     def node_at(self, address: str) -> NodeId:
         """The node with that address; 0 if none is known."""

@@ -144,3 +144,9 @@ def test_loop_lag_is_measured() -> None:
         return lag
 
     assert asyncio.run(busy()).gauges()["loop_lag_ms_max"] > 0
+
+
+def test_a_node_does_not_lead_a_group_that_was_moved_away_from_it() -> None:
+    known = groups(2)
+    known.announced(0, term=5, node=1)
+    assert known.elsewhere(0).reason is Reason.NOT_LEADER
