@@ -24,7 +24,7 @@ MET = (
 @pytest.mark.timeout(200)
 def test_members_come_and_go_and_rounds_go_on() -> None:
     counts: Counter[str] = Counter()
-    for seed in (1, 3, 7, 15, 28):
+    for seed in (1, 3, 7, 15, 28, 48, 64):  # in the last two only some blocks had a member that was lost
         report = run_rounds_seed(seed)
         report.raise_if_failed()
         counts.update(report.counts)
