@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from paramserver import aio, errors, jax
     from paramserver import torch as torch
     from paramserver import vllm as vllm
-    from paramserver.wire.optimizers import adam, adamw, momentum, sgd
+    from paramserver.wire.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
     from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction, TensorSpec
     from paramserver.wire.tls import Tls
     from paramserver.worker import (
@@ -59,6 +59,7 @@ _HOMES = {
     "Tensors": "paramserver.worker",
     "Tls": "paramserver.wire.tls",
     "Weights": "paramserver.worker",
+    "adagrad": "paramserver.wire.optimizers",
     "adam": "paramserver.wire.optimizers",
     "adamw": "paramserver.wire.optimizers",
     "aio": "",
@@ -69,6 +70,7 @@ _HOMES = {
     "jax": "",
     "momentum": "paramserver.wire.optimizers",
     "replay": "paramserver.worker",
+    "rmsprop": "paramserver.wire.optimizers",
     "rounds": "paramserver.worker",
     "sgd": "paramserver.wire.optimizers",
     "torch": "",
@@ -97,6 +99,7 @@ __all__ = [
     "Tensors",
     "Tls",
     "Weights",
+    "adagrad",
     "adam",
     "adamw",
     "aio",
@@ -107,6 +110,7 @@ __all__ = [
     "jax",
     "momentum",
     "replay",
+    "rmsprop",
     "rounds",
     "sgd",
 ]

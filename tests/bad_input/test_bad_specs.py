@@ -110,8 +110,8 @@ def test_enums(field: str, value: int) -> None:
 def test_optimizers_that_are_called_by_name() -> None:
     rate = pb.Parameter(name="learning_rate", value=0.1)
     for kind, parameters, expected in (
-        ("lion", [rate], "one of sgd, momentum, adam, adamw"),
-        ("", [], "one of sgd, momentum, adam, adamw"),
+        ("lion", [rate], "one of sgd, momentum, adam, adamw, adagrad, rmsprop"),
+        ("", [], "one of sgd, momentum, adam, adamw, adagrad, rmsprop"),
         ("adamw", [], "adamw with learning_rate, beta1, beta2, epsilon, weight_decay"),
         ("adamw", [rate, pb.Parameter(name="x" * 10_000)], "adamw with learning_rate"),
         ("adamw", [rate, pb.Parameter(name="__class__")], "adamw with learning_rate"),

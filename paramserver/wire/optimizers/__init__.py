@@ -1,13 +1,15 @@
 """The optimizers that servers run: each says all about itself in a file of its own, and is listed here."""
 
 from paramserver.wire.listing import either
+from paramserver.wire.optimizers.adagrad import Adagrad, adagrad
 from paramserver.wire.optimizers.adam import Adam, adam
 from paramserver.wire.optimizers.adamw import AdamW, adamw
 from paramserver.wire.optimizers.interface import OptimizerSpec
 from paramserver.wire.optimizers.momentum import Momentum, momentum
+from paramserver.wire.optimizers.rmsprop import RMSprop, rmsprop
 from paramserver.wire.optimizers.sgd import Sgd, sgd
 
-OPTIMIZERS: dict[str, type[OptimizerSpec]] = {one.kind: one for one in (Sgd, Momentum, Adam, AdamW)}
+OPTIMIZERS: dict[str, type[OptimizerSpec]] = {one.kind: one for one in (Sgd, Momentum, Adam, AdamW, Adagrad, RMSprop)}
 """By the name that flags, checkpoints and messages call them."""
 
 EXPECTED = f"{either(f'{kind}()' for kind in OPTIMIZERS)} of paramserver"
@@ -16,13 +18,17 @@ EXPECTED = f"{either(f'{kind}()' for kind in OPTIMIZERS)} of paramserver"
 __all__ = [
     "EXPECTED",
     "OPTIMIZERS",
+    "Adagrad",
     "Adam",
     "AdamW",
     "Momentum",
     "OptimizerSpec",
+    "RMSprop",
     "Sgd",
+    "adagrad",
     "adam",
     "adamw",
     "momentum",
+    "rmsprop",
     "sgd",
 ]

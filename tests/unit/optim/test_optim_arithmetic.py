@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.server import known_answers
 from paramserver.wire.frames import SCALARS_MAX
-from paramserver.wire.optimizers import OPTIMIZERS, Adam, OptimizerSpec, adamw, sgd
+from paramserver.wire.optimizers import OPTIMIZERS, Adam, OptimizerSpec, RMSprop, adagrad, adamw, rmsprop, sgd
 from paramserver.wire.optimizers.interface import CHUNK_ELEMENTS, Update
 
 EXAMPLES = [example for optimizer in OPTIMIZERS.values() for example in optimizer.examples()]
@@ -77,7 +77,10 @@ def test_slots_may_be_updated_in_place_or_elsewhere_with_the_same_bits(spec: Opt
 @pytest.mark.parametrize("spec", EXAMPLES, ids=str)
 def test_nan_is_stored_in_one_form(spec: OptimizerSpec) -> None:
     encodings = np.array([0x7FC00000, 0xFFC00000, 0x7FC01234, 0xFF800001, 0x7F800000], np.uint32).view(np.float32)
-    for piece in update(spec, np.ones(5, np.float32), encodings):
+    pieces = update(spec, np.ones(5, np.float32), encodings)
+    if isinstance(spec, RMSprop) and not spec.momentum:
+        assert pieces.pop() == np.full(5, 0.25, np.float32).tobytes(), "the velocity is unchanged"
+    for piece in pieces:
         bits = np.frombuffer(piece, np.uint32)
         nans = np.isnan(bits.view(np.float32))
         assert nans[:4].all()
@@ -183,6 +186,21 @@ def test_weight_decay_of_adamw_stays_out_of_the_moments() -> None:
         )
         found, state = out, (state[0], scalars)
         assert float(found[0]) == pytest.approx(weight, rel=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("spec", "fields"),
+    [
+        (adagrad(0.1, lr_decay=-1.0), ["optimizer.lr_decay"]),
+        (adagrad(0.1, epsilon=0.0), ["optimizer.epsilon"]),
+        (adagrad(0.1, epsilon=0.0, initial_accumulator_value=0.1), []),
+        (rmsprop(0.1, alpha=1.0, momentum=1.0), ["optimizer.alpha", "optimizer.momentum"]),
+        (rmsprop(0.1, epsilon=0.0), ["optimizer.epsilon"]),
+    ],
+    ids=str,
+)
+def test_invalid_hyperparameters_are_named(spec: OptimizerSpec, fields: list[str]) -> None:
+    assert [problem.field for problem in spec.validate()] == fields
 
 
 @pytest.mark.parametrize(("kind", "optimizer"), OPTIMIZERS.items(), ids=OPTIMIZERS)

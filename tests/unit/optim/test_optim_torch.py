@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.wire.optimizers import OptimizerSpec, adam, adamw, momentum, sgd
+from paramserver.wire.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
 from paramserver.wire.optimizers.interface import Update
 from tests.unit.optim.torch_values import CASES, ELEMENTS, STEPS, inputs
 
@@ -17,6 +17,9 @@ VALUES = Path(__file__).with_name("torch_values.npz")
 def ours(name: str) -> OptimizerSpec:
     numbers = {key: float(value) for key, value in CASES[name].items() if not isinstance(value, bool)}
     rate, decay = numbers["lr"], numbers.get("weight_decay", 0.0)
+    if name.startswith(("adagrad", "rmsprop")):
+        options = {"epsilon" if key == "eps" else key: value for key, value in numbers.items() if key != "lr"}
+        return adagrad(rate, **options) if name.startswith("adagrad") else rmsprop(rate, **options)
     if name.startswith("adam"):
         return (adamw if name.startswith("adamw") else adam)(
             rate,

@@ -27,6 +27,10 @@ CASES: dict[str, dict[str, float | bool]] = {
     "adam_decay": {"lr": 0.003, "weight_decay": 0.1},
     "adamw": {"lr": 0.001, "weight_decay": 0.01},
     "adamw_decay": {"lr": 0.01, "beta1": 0.8, "beta2": 0.95, "eps": 1e-6, "weight_decay": 0.3},
+    "adagrad": {"lr": 0.01},
+    "adagrad_decay": {"lr": 0.1, "lr_decay": 0.05, "weight_decay": 0.1, "initial_accumulator_value": 0.2, "eps": 1e-6},
+    "rmsprop": {"lr": 0.01},
+    "rmsprop_momentum": {"lr": 0.003, "alpha": 0.9, "eps": 1e-6, "weight_decay": 0.1, "momentum": 0.8},
 }
 
 
@@ -49,6 +53,10 @@ def run(name: str, weights: np.ndarray, gradients: np.ndarray) -> np.ndarray:
         make = torch.optim.AdamW if name.startswith("adamw") else torch.optim.Adam
         betas = (numbers.pop("beta1", 0.9), numbers.pop("beta2", 0.999))
         numbers = {**numbers, "betas": betas}  # type: ignore[dict-item]
+    elif name.startswith("adagrad"):
+        make = torch.optim.Adagrad
+    elif name.startswith("rmsprop"):
+        make = torch.optim.RMSprop
     optimizer = make([parameter], **numbers)
     found = []
     for gradient in gradients:

@@ -282,6 +282,6 @@ def test_optimizers_by_name() -> None:
     assert isinstance(parse_optimizer("momentum:0.1"), Momentum)
     for kind, made in OPTIMIZERS.items():
         assert parse_optimizer(kind, "cnn") == made(made.usual_rates["cnn"])
-    for wrong in ("rmsprop", "adam:", "adam:x", "sgd:nan", "sgd:-1", ""):
+    for wrong in ("lion", "adam:", "adam:x", "sgd:nan", "sgd:-1", ""):
         with pytest.raises(ValueError):
             parse_optimizer(wrong)
