@@ -22,6 +22,7 @@ from paramserver.wire.optimizers.interface import Update
 from paramserver.wire.spec import WEIGHT_MAX, GradientCodec, Mode, Reduction
 from paramserver.wire.tree import tree_sum, weighted
 from paramserver.worker.cluster.catalogue import Round, RoundMember
+from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.group_step import GroupStep
@@ -55,7 +56,7 @@ def replay(
     if isinstance(sent, GradientCodec):
         raise InvalidArgument(f"codec {codec!r}", "expected 'fp32', 'bf16' or 'fp16'")
     layout = Layout(model)
-    weights = Tensors(layout, layout.flatten(initial))
+    weights = Tensors(layout, layout.flatten(on_host(initial, "initial")))
     sizes = [layout.block_elements(block) for block in range(layout.blocks)]
     state = [model.optimizer.first_state(size) for size in sizes]
     for expected, (number, group) in enumerate(groupby(_listed(rounds, layout), key=lambda one: one.round)):

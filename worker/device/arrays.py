@@ -10,6 +10,7 @@ with the tensor's name. Must not know: layouts, servers.
 from __future__ import annotations
 
 import operator
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +34,53 @@ FLOATS = frozenset(map(np.dtype, (np.float16, np.float32, np.float64)))
 FLOAT_NAMES = "bfloat16, float16, float32 or float64"
 _DTYPE = operator.attrgetter("dtype")
 DEVICE_NAMES = {2: "CUDA", 7: "Vulkan", 8: "Metal", 10: "ROCm", 14: "oneAPI"}
+_FSDP_NAMES = frozenset({"_flat_param", "_fsdp_wrapped_module"})
+"""Components that FSDP1 adds to the names of sharded parameters. A full state dict has neither."""
+
+
+def check_plain(name: str, value: Any) -> None:
+    """Reject a PyTorch tensor whose own memory does not hold all of its values. Accept every other value.
+
+    Raises:
+        InvalidArgument: The tensor is sharded, or it has no storage.
+    """
+    torch = sys.modules.get("torch")  # a PyTorch tensor can only exist if the caller has imported PyTorch
+    tensor_type: Any = getattr(torch, "Tensor", ())
+    if not isinstance(value, tensor_type):
+        return
+    classes = {kind.__name__ for kind in type(value).__mro__}
+    if "DTensor" in classes:
+        cause, hint = "a DTensor is distributed over ranks", "call tensor.full_tensor() on every rank"
+    elif "ShardedTensorBase" in classes:
+        cause, hint = "a ShardedTensor is distributed over ranks", "gather it first, or use a full state dict"
+    elif "FakeTensor" in classes:
+        cause, hint = "a FakeTensor has no values", "create the tensor outside FakeTensorMode"
+    elif value.is_meta:
+        cause, hint = "a tensor on the meta device has no values", "load or initialize it on the CPU or a GPU first"
+    elif _is_fsdp_shard(name, value):
+        cause, hint = "FSDP keeps only this rank's shard in it", "use the full state dict of the FSDP module"
+    elif _lacks_storage(value):
+        cause, hint = f"this {_of(value)} has no storage", "convert it to a plain tensor, for example with dequantize()"
+    else:
+        return
+    raise InvalidArgument(f"tensor {name!r}: {cause}", hint)
+
+
+def _is_fsdp_shard(name: str, tensor: Any) -> bool:
+    """FSDP1 marks its FlatParameter and the original parameters. Gradients and the results of detach() carry no mark,
+    so only their names identify them."""
+    marked = any(getattr(one, "_fsdp_flattened", False) for one in (tensor, tensor._base))
+    return marked or not _FSDP_NAMES.isdisjoint(str(name).split("."))
+
+
+def _lacks_storage(tensor: Any) -> bool:
+    # Sparse tensors get a more specific error when they are read. PyTorch copies from other devices, such as XLA.
+    if str(tensor.layout) != "torch.strided" or not (tensor.is_cpu or tensor.is_cuda) or not tensor.numel():
+        return False
+    try:
+        return not tensor.untyped_storage().data_ptr()
+    except RuntimeError:  # wrapper subclasses, and tensors inside torch.func transforms
+        return True
 
 
 def on_host(arrays: Mapping[str, Any], what: str = "gradients") -> Mapping[str, Any]:
@@ -60,6 +108,7 @@ def bits_of(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
 def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
     if is_cupy(value):
         return _copied(name, value), False
+    check_plain(name, value)
     try:
         if hasattr(value, "__dlpack__"):
             return _exchanged(name, value)
@@ -157,6 +206,7 @@ def cupy_of(name: str, value: Any) -> Any:
     """A CuPy array, or another library's array on CUDA, as `floats_of`. Raises as that and `_on_device`."""
     if is_cupy(value):
         return floats_of(name, value)
+    check_plain(name, value)
     array, bfloat16 = _on_device(name, value)
     return array if bfloat16 else floats_of(name, array)
 
@@ -308,6 +358,7 @@ def _writable(name: str, value: Any, shape: tuple[int, ...]) -> Any:
 def _to_write(name: str, value: Any) -> Any:
     if isinstance(value, np.ndarray):
         return floats_of(name, value)
+    check_plain(name, value)
     if is_cupy(value) or on_cuda(value):
         return cupy_of(name, value)
     if not hasattr(value, "__dlpack__"):

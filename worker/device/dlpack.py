@@ -59,10 +59,17 @@ class Exchange:
             raise BufferError("Can't export tensors with the negative bit set, use tensor.resolve_neg()")
         capsule = self._value.__dlpack__(**options)
         tensor = _tensor(capsule)
+        if tensor is not None and not tensor.data and _has_elements(tensor):
+            # NumPy would allocate an uninitialized array in its place.
+            raise BufferError("it has elements but exports no memory")
         if tensor is not None and (tensor.code, tensor.bits) == (_BFLOAT, 16):
             self.bfloat16 = True
             tensor.code = _UNSIGNED  # the description was made for this capsule, and goes with it
         return capsule
+
+
+def _has_elements(tensor: _Tensor) -> bool:
+    return not tensor.ndim or all((ctypes.c_int64 * tensor.ndim).from_address(tensor.shape))
 
 
 def _tensor(capsule: Any) -> _Tensor | None:

@@ -23,7 +23,7 @@ from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import NAME_CHARACTERS_MAX, TENSORS_MAX, NonFinite
 from paramserver.worker import errors
-from paramserver.worker.device.arrays import bits_of, widened
+from paramserver.worker.device.arrays import bits_of, check_plain, widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, Changes
 
@@ -169,9 +169,10 @@ def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> Changes:
 
 def _bits_of(name: str, value: Any) -> tuple[Array, str]:
     """The array, and what it holds the bits of if NumPy has no type for it, else an empty text."""
+    check_plain(name, value)
     kind = str(getattr(value, "dtype", "")).removeprefix("torch.")
     of_torch = type(value).__module__.partition(".")[0] == "torch"
-    if of_torch and value.device.type not in ("cpu", "meta"):
+    if of_torch and value.device.type != "cpu":
         value = value.cpu()  # PyTorch copies from any of its devices, without CuPy
     if kind not in FLOAT8:
         array, bfloat16 = bits_of(name, value)
