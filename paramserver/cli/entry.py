@@ -237,6 +237,8 @@ def run_command(command: Command, words: list[str]) -> int:
         raise UsageProblems(["no command: it stands after --"], f"such as: {example}")
     elsewhere = getattr(module, "elsewhere", None)  # of those that have more settings than flags
     told, wrong = elsewhere(parsed) if elsewhere is not None else ({}, [])
+    if (adjust := getattr(module, "adjust", None)) is not None:  # for commands in which one flag replaces others
+        known = adjust(known, parsed)
     values, problems = flags.read(known, parsed, unknown, ("--help",), told)
     problems += certificates(values if flags.TLS[0] in known else None)
     values.command = rest

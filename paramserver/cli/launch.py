@@ -6,6 +6,8 @@ not know: processes and signals.
 
 from __future__ import annotations
 
+import argparse
+import os
 import shutil
 import sys
 import tempfile
@@ -22,7 +24,9 @@ DESCRIPTION = """\
 Start a training script N times on this machine, and start those again that die. In the script paramserver.connect()
 finds the servers and its session by itself; rank and ranks are in the environment, by our names and by torchrun's."""
 EPILOG = f"""\
-example:
+examples:
+  paramserver launch -n 2 --local-servers run1 -- python train.py
+  paramserver launch --local-servers run1 -- paramserver model save NAME FILE
   paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python train.py --epochs 3
 
 environment of each worker:
@@ -42,14 +46,25 @@ COMMAND = "paramserver launch -n 4 -- python train.py"
 FLAGS = (
     Flag("--workers", "workers to start", flags.integer(1, 64), 1, "N", short="-n"),
     flags.SERVERS,
+    Flag("--local-servers", "instead of --servers: run three servers on loopback for this job, with their data in DIR; "
+         "the same DIR resumes", flags.path, metavar="DIR"),
     Flag("--max-restarts", "starts of workers that died, all ranks together; then the job ends",
          flags.integer(0, 1_000_000), 3, "N"),
     Flag("--session-dir", "where session files are kept, one a rank; the same folder makes the next job take its ranks "
-         "over from this one at once [a temporary one]", flags.path, metavar="DIR"),
+         "over from this one at once [a temporary one, or under --local-servers]", flags.path, metavar="DIR"),
     Flag("--log-dir", "output goes to rankN.log there, appended, and not to the terminal", flags.path,
          metavar="DIR"),
     Flag("--grace", "seconds that workers have to end once they are told to", flags.number(0, 86_400), 10.0, "SECONDS"),
 )  # fmt: skip
+REMOTE_FLAGS = (flags.SERVERS, *flags.TLS)
+"""These describe an existing cluster, so they conflict with --local-servers."""
+
+
+def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
+    """With --local-servers, REMOTE_FLAGS are optional and their environment variables are ignored."""
+    if parsed.local_servers is None:
+        return known
+    return tuple(flag._replace(required=False, environment="") if flag in REMOTE_FLAGS else flag for flag in known)
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
@@ -58,25 +73,40 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if program is None:
         near = flags.did_you_mean(command[0], [one for one in ("python", "python3") if shutil.which(one)])
         problems.append(f"command '{escape(command[0])}': no such program{near or _not_a_program(command[0])}")
+    if local := values["local_servers"]:
+        problems += [
+            f"{flag.name} conflicts with --local-servers, which starts its own servers without TLS"
+            for flag in REMOTE_FLAGS
+            if flag.key in values.given
+        ]
     flags.raise_problems(problems, "launch")
 
     from paramserver.cli import launch_gpus
     from paramserver.cli.launch_job import Job, JobPlan
+    from paramserver.cli.launch_servers import LocalServers
 
     with ExitStack() as stack:
-        sessions = values["session_dir"] or stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-job-"))
+        servers, sessions = None, values["session_dir"]
+        if local:
+            servers = LocalServers(folder(local, "--local-servers"), stack, say)
+            sessions = sessions or os.path.join(local, "sessions")
+            os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)  # it belongs to another cluster
+        sessions = sessions or stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-job-"))
         plan = JobPlan(
             command=command,
             workers=values["workers"],
-            servers=",".join(values["servers"]),
+            servers=servers.endpoints if servers else ",".join(values["servers"]),
             session_folder=folder(sessions, "--session-dir"),
             max_restarts=values["max_restarts"],
             grace_s=values["grace"],
             log_folder=folder(values["log_dir"], "--log-dir") if values["log_dir"] else None,
             gpus=launch_gpus.line(values["workers"], launch_gpus.visible()),
         )
+        if servers:
+            stack.enter_context(servers.running())
+        supervise = servers.supervise if servers else lambda: True
         try:
-            return Job(plan, sys.stdout.buffer, sys.stderr.buffer, say).run()
+            return Job(plan, sys.stdout.buffer, sys.stderr.buffer, say, supervise).run()
         except BrokenPipeError:
             hint = "its workers were killed; --log-dir keeps output without a reader"
             raise CommandError("nobody reads the output any more", hint) from None

@@ -22,6 +22,7 @@ from pathlib import Path
 from types import FrameType
 from typing import IO, BinaryIO
 
+from paramserver.cli import codes
 from paramserver.cli.launch_lines import Lines
 
 READ_BYTES = 1 << 16
@@ -71,9 +72,18 @@ class JobPlan:
 
 
 class Job:
-    """Runs once. `say` is called with a line for each start and end."""
+    """Runs once. `say` is called with a line for each start and end. `supervise` is called whenever a child process
+    may have exited; the job is stopped when it returns False."""
 
-    def __init__(self, plan: JobPlan, out: BinaryIO, error: BinaryIO, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        plan: JobPlan,
+        out: BinaryIO,
+        error: BinaryIO,
+        say: Callable[[str], None],
+        supervise: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._supervise = supervise
         self._plan = plan
         self._out = out
         self._error = error
@@ -101,6 +111,10 @@ class Job:
                 if self._plan.gpus is not None:
                     self._say(self._plan.gpus)
                 while self._workers:
+                    if not self._supervise() and self._code is None:
+                        self._code = codes.UNREACHABLE
+                        self._say(f"a majority of the servers is down: stopping {len(self._workers)} workers")
+                        self._stop(signal.SIGTERM)
                     self._wait()
                     self._pass_on()
                     for worker in [one for one in self._workers.values() if one.ended()]:
@@ -190,8 +204,7 @@ class Job:
         self._forget(worker)
         if code == 0 or self._kill_at_s is not None:
             return
-        how = f"was killed by {_signal_name(-code)}" if code < 0 else f"ended with code {code}"
-        how = f"rank {worker.rank} {how} after {time.monotonic() - worker.started_s:.1f} s"
+        how = f"rank {worker.rank} {how_it_ended(code)} after {time.monotonic() - worker.started_s:.1f} s"
         made = sum(self._restarts)
         if made < self._plan.max_restarts:
             self._restarts[worker.rank] += 1
@@ -291,6 +304,11 @@ class _Worker:
                     left -= got
             lines.end()
             pipe.close()
+
+
+def how_it_ended(code: int) -> str:
+    """Describe an exit status, which is negative for a signal."""
+    return f"was killed by {_signal_name(-code)}" if code < 0 else f"ended with code {code}"
 
 
 def _signal_name(number: int) -> str:

@@ -7,7 +7,9 @@ only found free and closed again could be taken by either.
 
 from __future__ import annotations
 
+import contextlib
 import socket
+from collections.abc import Sequence
 from types import TracebackType
 
 
@@ -16,14 +18,21 @@ class ReservedPorts:
 
     host = "127.0.0.1"
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, preferred: Sequence[int] = ()) -> None:
+        """`preferred`: the ports to try first, in order. A free port replaces each one that is in use."""
         self._sockets: list[socket.socket] = []
         try:
-            for _ in range(count):
+            for index in range(count):
                 holder = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
                 self._sockets.append(holder)
                 holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                holder.bind((self.host, 0))
+                if preferred:
+                    with contextlib.suppress(OSError):
+                        holder.bind((self.host, preferred[index]))
+            # Only now, so that a replacement is never one of the preferred ports.
+            for holder in self._sockets:
+                if not holder.getsockname()[1]:
+                    holder.bind((self.host, 0))
         except OSError:
             self.close()
             raise

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
@@ -199,8 +199,9 @@ class Child:
             time.sleep(POLL_S)
         return True
 
-    def await_line(self, prefix: str, timeout_s: float) -> str:
-        """Wait for a line of output that begins with `prefix`, since the latest start, and return it."""
+    def await_line(self, prefix: str, timeout_s: float, unless: Callable[[], bool] = lambda: False) -> str:
+        """Wait for a line of output that begins with `prefix`, since the latest start, and return it. The wait ends
+        early, like a timeout, when `unless` returns true."""
         patience = Patience(timeout_s)
         while True:
             running = self.running  # before the output is read, so that everything is read that an ended process wrote
@@ -213,7 +214,7 @@ class Child:
                     f"log {self.log}; its last words:\n{self.last_words()}",
                     code=self.code or 0,
                 )
-            if patience.over:
+            if patience.over or unless():
                 raise NotReady(
                     f"{self.name} did not say {prefix.strip()!r} within {timeout_s:g} s",
                     f"log {self.log}; its last words:\n{self.last_words()}",

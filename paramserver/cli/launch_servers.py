@@ -1,0 +1,218 @@
+"""The three loopback servers of `paramserver launch --local-servers DIR`.
+
+Invariants: nothing is written to a directory unless it is empty or holds the state file of an earlier launch; one
+launcher at a time runs a cluster; no server outlives this process (see `paramserver.lab.processes`). Starts no thread
+and does not import gRPC, because the launcher forks its workers. Must not know: the job and its workers.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import json
+import os
+import secrets
+import signal
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from types import FrameType
+
+import paramserver
+from paramserver.cli import codes
+from paramserver.cli.codes import CommandError, UsageProblems
+from paramserver.cli.launch_job import PASSED_ON, how_it_ended
+from paramserver.lab.errors import LabError
+from paramserver.lab.ports import ReservedPorts
+from paramserver.lab.processes import Child
+
+NODES = 3
+RESTARTS_MAX = 10
+"""Per server and launch."""
+READY_TIMEOUT_S = 300.0
+"""After a crash a server verifies its log before it is ready, which takes long for a large model."""
+STATE_FILE = "local-servers.json"
+_NEW_STATE_FILE = f"{STATE_FILE}.new"
+_NOT_INHERITED = ("CONFIG", "JOIN", "LISTEN", "PEER_LISTEN", "LANE_LISTEN", "METRICS_LISTEN", "DIAL", "REQUIRE_TLS")
+"""PARAMSERVER_* settings that cannot apply to three plain-text servers on loopback. Servers inherit all others."""
+
+
+@dataclass(frozen=True, slots=True)
+class _State:
+    """The contents of STATE_FILE. `bootstrapped`: all servers have been ready at least once."""
+
+    token: str
+    ports: tuple[int, ...]
+    bootstrapped: bool
+
+
+class LocalServers:
+    """Locks `directory`, which must exist, and reserves ports until `stack` closes. Use it on the main thread.
+
+    Raises:
+        UsageProblems: The directory holds other files, or another launcher runs its cluster.
+    """
+
+    def __init__(self, directory: Path, stack: ExitStack, say: Callable[[str], None]) -> None:
+        self._directory = directory.absolute()
+        self._say = say
+        self._lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        stack.callback(os.close, self._lock)
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise self._rejected(
+                "another paramserver launch is using it",
+                "wait until that job ends, or pass the addresses that it printed to --servers",
+            ) from None
+        self._state = self._read()
+        self._exclude_copies(stack)
+        self._reserve_ports(stack)
+        self._addresses = {node: f"{ReservedPorts.host}:{port}" for node, port in enumerate(self._state.ports, 1)}
+        self.endpoints = ",".join(self._addresses.values())
+        self._servers = {node: self._server(node) for node in self._addresses}
+        self._restarts = dict.fromkeys(self._servers, 0)
+        self._stopping = False
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Start the servers and wait until they are ready. Stop them one by one on exit.
+
+        Raises:
+            CommandError: A server did not start, or a signal interrupted the start.
+        """
+        with ExitStack() as stack:
+            for number in PASSED_ON:
+                if signal.getsignal(number) is not signal.SIG_IGN:
+                    stack.callback(signal.signal, number, signal.signal(number, self._interrupt))
+            stack.callback(self._stop)
+            for node, server in self._servers.items():
+                server.start()
+                self._say(f"server {node} at {self._addresses[node]}, process {server.pid}, log {server.log}")
+            self._await_ready()
+            self._write(replace(self._state, bootstrapped=True))
+            self._say(f"servers are ready: paramserver status --servers {self.endpoints}")
+            yield
+
+    def supervise(self) -> bool:
+        """Restart servers that have exited, without waiting for them. Return whether a majority is left."""
+        for node, server in list(self._servers.items()):
+            if (code := server.code) is None:
+                continue
+            event = f"server {node} {how_it_ended(code)}"
+            if code != codes.STORAGE and self._restarts[node] < RESTARTS_MAX:
+                self._restarts[node] += 1
+                server.start()
+                self._say(f"{event}: restart {self._restarts[node]} of {RESTARTS_MAX}, process {server.pid}")
+            else:
+                cause = "its storage failed" if code == codes.STORAGE else f"it was restarted {RESTARTS_MAX} times"
+                self._say(f"{event}: it stays down because {cause}; see {server.log}")
+                del self._servers[node]
+        return len(self._servers) > NODES // 2
+
+    # --- processes
+
+    def _server(self, node: int) -> Child:
+        # -P keeps the user's modules in the working directory from shadowing those that a server imports.
+        in_checkout = Path(paramserver.__file__).parents[1] == Path.cwd()
+        command = [sys.executable, *(() if in_checkout else ("-P",)), "-m", "paramserver", "server"]
+        members = ",".join(f"{one}={address}" for one, address in self._addresses.items())
+        command += ["--node", str(node), "--members", members, "--token", self._state.token]
+        command += ["--data-dir", str(self._directory / f"node-{node}")]
+        unset = {f"PARAMSERVER_{name}": "" for name in _NOT_INHERITED}
+        return Child(f"server {node}", command, self._directory / f"server-{node}.log", environment=unset)
+
+    def _await_ready(self) -> None:
+        # Watch all servers together: on the first start, the others wait indefinitely for one that has exited.
+        def failed() -> Child | None:
+            return next((server for server in self._servers.values() if not server.running), None)
+
+        for node, server in self._servers.items():
+            try:
+                server.await_line(f"ready node={node} ", READY_TIMEOUT_S, unless=lambda: failed() is not None)
+            except LabError:
+                culprit = failed() or server
+                event = (
+                    f"was not ready in {READY_TIMEOUT_S:g} s" if culprit.code is None else how_it_ended(culprit.code)
+                )
+                raise CommandError(
+                    f"{culprit.name} {event}: {culprit.last_words().splitlines()[-1]}",
+                    f"the job was not started; see {culprit.log}",
+                    code=codes.UNREACHABLE,
+                ) from None
+
+    def _interrupt(self, number: int, frame: FrameType | None) -> None:
+        """Handles signals before and after the job, which has its own handlers."""
+        if not self._stopping:
+            self._stopping = True
+            raise CommandError(f"interrupted by {signal.Signals(number).name}", code=128 + number)
+
+    def _stop(self) -> None:
+        self._stopping = True
+        for server in self._servers.values():
+            server.terminate()
+
+    # --- the directory
+
+    def _rejected(self, cause: str, hint: str) -> UsageProblems:
+        return UsageProblems([f"--local-servers '{self._directory}': {cause}"], f"{hint}; nothing was started")
+
+    def _read(self) -> _State:
+        names = set(os.listdir(self._directory)) - {_NEW_STATE_FILE, "lost+found"}
+        if not names:
+            return _State(secrets.token_hex(16), (0,) * NODES, bootstrapped=False)
+        if STATE_FILE not in names:
+            raise self._rejected(
+                f"contains '{min(names)}' but no {STATE_FILE}, so it is not the directory of an earlier launch",
+                "name a new or empty directory",
+            )
+        try:
+            found = json.loads((self._directory / STATE_FILE).read_bytes())
+            state = _State(bytes.fromhex(found["token"]).hex(), tuple(found["ports"]), found["bootstrapped"])
+            valid = len(state.token) == 32 and all(type(port) is int and 0 < port < 65536 for port in state.ports)
+        except (ValueError, KeyError, TypeError):
+            valid = False
+        if not valid or len(set(state.ports)) != NODES:
+            raise self._rejected(f"{STATE_FILE} is corrupt", "restore that file, or name a new directory")
+        return state
+
+    def _write(self, state: _State) -> None:
+        if state == self._state:
+            return
+        with (self._directory / _NEW_STATE_FILE).open("w") as file:
+            json.dump(asdict(state), file)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(file.name, self._directory / STATE_FILE)
+        os.fsync(self._lock)
+        self._state = state
+
+    def _exclude_copies(self, stack: ExitStack) -> None:
+        """A copy of the directory is the same cluster: its servers would connect to the original's and corrupt both.
+        The name of an abstract socket serves as a machine-wide lock that the kernel releases."""
+        try:
+            stack.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0paramserver-launch-{self._state.token}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            raise self._rejected(
+                "another paramserver launch is using a copy of it, which is the same cluster",
+                "wait until that job ends; to branch a run, use paramserver model save and model load",
+            ) from None
+
+    def _reserve_ports(self, stack: ExitStack) -> None:
+        """Keep the earlier ports where possible. The reservation also holds a port while its server restarts."""
+        ports = stack.enter_context(ReservedPorts(NODES, preferred=self._state.ports)).numbers
+        for node, (old, new) in enumerate(zip(self._state.ports, ports, strict=True), 1):
+            if old in (0, new):
+                continue
+            if not self._state.bootstrapped:  # the servers derive the cluster's id from their first addresses
+                raise self._rejected(
+                    f"its first start did not complete, and port {old} is now in use",
+                    "free the port, or name a new directory: this one holds no models yet",
+                )
+            self._say(f"port {old} is in use: server {node} moves to port {new}")
+        self._write(replace(self._state, ports=ports))

@@ -1,0 +1,255 @@
+"""`paramserver launch --local-servers` with real servers and workers."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import select
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from paramserver.cli import codes
+from paramserver.cli.launch_servers import RESTARTS_MAX, STATE_FILE
+from paramserver.lab.ports import ReservedPorts
+from paramserver.lab.processes import tied
+
+PARAMSERVER = (sys.executable, "-m", "paramserver")
+ENVIRONMENT = {
+    "PYTHONPATH": str(Path(__file__).parents[2]),
+    "PARAMSERVER_SEGMENT_BYTES": str(4 << 20),
+    "PARAMSERVER_LEASE_MS": "3600000",  # a worker without its session file would not get its rank back
+    # Settings for another cluster, which the launcher must ignore.
+    "PARAMSERVER_SERVERS": "invalid",
+    "PARAMSERVER_TLS_CA": "missing.pem",
+    "PARAMSERVER_ACCESS_TOKEN": "invalid",
+    "PARAMSERVER_CONFIG": "missing.toml",
+}
+# Each step adds 1 to the weights. With a second argument, it then waits for SIGUSR1 and makes one more step.
+TRAIN = """
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
+import numpy as np, paramserver
+zeros = {"w": np.zeros(4, np.float32)}
+rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+with paramserver.connect(timeout=100) as client:
+    model = client.model("m", zeros, optimizer=paramserver.sgd(1.0), rank=rank, ranks=ranks, initial=zeros)
+    print("begins at", model.step)
+    for step in model.steps(int(sys.argv[1])):
+        model.push_pull({"w": zeros["w"] - 1}, step=step).result()
+    if sys.argv[2:]:
+        print("waits", os.getpid())
+        signal.sigwait({signal.SIGUSR1})
+        print("weight", model.push_pull({"w": zeros["w"] - 1}).result()["w"][0])
+"""
+IDLE = ("sh", "-c", "echo waits; exec sleep infinity")
+
+
+def train(*arguments: str) -> tuple[str, ...]:
+    return (sys.executable, "-c", TRAIN, *arguments)
+
+
+class Launch:
+    """A launcher process. Its output is read line by line."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self.process = process
+        self.output = ""
+
+    def expect(self, pattern: str) -> re.Match[str]:
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            self.output += line
+            if found := re.search(pattern, line):
+                return found
+        pytest.fail(f"no line matches {pattern!r}:\n{self.output}")
+
+    def servers(self) -> list[int]:
+        """The process ids of the first start of each server."""
+        return [int(self.expect(rf"server {node} at 127.0.0.1:\d+, process (\d+), log ")[1]) for node in (1, 2, 3)]
+
+    def ends(self, code: int) -> str:
+        assert self.process.stdout is not None
+        self.output += self.process.stdout.read()
+        assert self.process.wait() == code, self.output
+        return self.output
+
+
+Start = Callable[..., Launch]
+
+
+@pytest.fixture
+def launch(tmp_path: Path) -> Iterator[Start]:
+    """Starts launchers in `tmp_path`, by default on its directory `run`."""
+    with ExitStack() as stack:
+
+        def start(*words: str, directory: str = "run") -> Launch:
+            process = subprocess.Popen(
+                tied([*PARAMSERVER, "launch", "--local-servers", directory, *words]),
+                env={**os.environ, **ENVIRONMENT},
+                cwd=tmp_path,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return Launch(process)
+
+        yield start
+
+
+@pytest.fixture
+def interrupted(tmp_path: Path) -> Iterator[None]:
+    """Makes `run` the directory of an incomplete first start, and keeps other tests from taking its ports."""
+    (tmp_path / "run").mkdir()
+    with ReservedPorts(3) as ports:
+        state = {"token": os.urandom(16).hex(), "ports": ports.numbers, "bootstrapped": False}
+        (tmp_path / "run" / STATE_FILE).write_text(json.dumps(state))
+        yield
+
+
+def assert_reaped(pids: list[int]) -> None:
+    assert [pid for pid in pids if Path(f"/proc/{pid}").exists()] == []
+
+
+def clean_stops(directory: Path) -> list[int]:
+    return [(directory / f"server-{node}.log").read_text().count("paramserver: stopped") for node in (1, 2, 3)]
+
+
+def occupy_ports(directory: Path, stack: ExitStack) -> None:
+    for port in json.loads((directory / STATE_FILE).read_text())["ports"]:
+        try:
+            stack.enter_context(socket.create_server(("127.0.0.1", port)))
+        except OSError:  # another test took it, which has the same effect
+            continue
+
+
+def test_a_job_resumes_after_sigkill_and_on_other_ports_and_its_model_can_be_saved(
+    launch: Start, tmp_path: Path
+) -> None:
+    first = launch("-n", "2", "--", *train("3", "wait"))
+    servers = [os.pidfd_open(pid) for pid in first.servers()]
+    first.expect("waits")
+    first.process.kill()
+    for server in servers:
+        select.select([server], [], [])  # a pidfd becomes readable when its process exits
+        os.close(server)
+
+    with ExitStack() as stack:
+        occupy_ports(tmp_path / "run", stack)
+        output = launch("-n", "2", "--max-restarts", "0", "--", *train("5")).ends(0)
+    assert "moves to port" in output
+    assert output.count("begins at 3") == 2
+
+    launch("--max-restarts", "0", "--", *PARAMSERVER, "model", "save", "m", "saved.npz").ends(0)
+    with np.load(tmp_path / "saved.npz") as saved:
+        assert saved["w"].tolist() == [5.0] * 4
+    assert clean_stops(tmp_path / "run") == [2, 2, 2]
+
+
+def test_killed_servers_are_restarted_without_using_the_restarts_of_workers(launch: Start) -> None:
+    job = launch("--max-restarts", "0", "--", *train("2", "wait"))
+    servers = job.servers()
+    worker = int(job.expect(r"waits (\d+)")[1])
+    for node in (1, 2):
+        os.kill(servers[node - 1], signal.SIGKILL)
+        servers.append(int(job.expect(rf"server {node} was killed by SIGKILL: restart 1 of \d+, process (\d+)")[1]))
+    os.kill(worker, signal.SIGUSR1)
+    assert "weight 3.0" in job.ends(0)
+    assert_reaped(servers)
+
+
+def test_the_job_stops_when_two_servers_have_no_restarts_left(launch: Start) -> None:
+    job = launch("--", *IDLE)
+    servers = job.servers()
+    job.expect("waits")
+    for node in (1, 2):
+        pid = servers[node - 1]
+        for restart in range(1, RESTARTS_MAX + 1):
+            os.kill(pid, signal.SIGKILL)
+            pid = int(job.expect(rf"server {node} .* restart {restart} of \d+, process (\d+)")[1])
+        os.kill(pid, signal.SIGKILL)
+        job.expect(f"server {node} .* stays down")
+    assert "a majority of the servers is down" in job.ends(codes.UNREACHABLE)
+    assert_reaped(servers)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
+def test_a_signal_stops_the_servers_cleanly(launch: Start, tmp_path: Path, number: signal.Signals) -> None:
+    job = launch("--", *IDLE)
+    servers = job.servers()
+    job.expect("waits")
+    job.process.send_signal(number)
+    job.ends(128 + number)
+    assert_reaped(servers)
+    assert clean_stops(tmp_path / "run") == [1, 1, 1]
+
+
+@pytest.mark.usefixtures("interrupted")
+def test_an_interrupted_start_can_be_repeated_and_a_failed_job_stops_the_servers(launch: Start, tmp_path: Path) -> None:
+    (tmp_path / "numpy.py").write_text("raise SystemExit('servers must not import modules of the user')")
+    job = launch("--", *IDLE)
+    servers = job.servers()
+    job.process.terminate()
+    job.ends(codes.TERMINATED)
+    assert_reaped(servers)
+    job = launch("--max-restarts", "0", "--session-dir", "mine", "--", "sh", "-c", "echo $PARAMSERVER_SESSION; exit 7")
+    servers = job.servers()
+    assert str(tmp_path / "mine") in job.ends(7)
+    assert_reaped(servers)
+    assert all(clean_stops(tmp_path / "run"))
+
+
+def test_a_second_launch_on_the_directory_or_a_copy_is_rejected(launch: Start, tmp_path: Path) -> None:
+    job = launch("--", *IDLE)
+    job.expect("waits")
+    assert "another paramserver launch is using it" in launch("--", "true").ends(codes.USAGE)
+    (tmp_path / "copy").mkdir()
+    shutil.copy(tmp_path / "run" / STATE_FILE, tmp_path / "copy")
+    assert "is using a copy of it" in launch("--", "true", directory="copy").ends(codes.USAGE)
+    job.process.terminate()
+    assert "restart" not in job.ends(codes.TERMINATED)
+
+
+@pytest.mark.usefixtures("interrupted")
+def test_a_server_that_cannot_start_is_reported_with_its_cause(launch: Start, tmp_path: Path) -> None:
+    (tmp_path / "run" / "node-3").write_text("a file")
+    job = launch("--", "true")
+    servers = job.servers()
+    assert re.search(r"server 3 ended with code 2: .*node-3", job.ends(codes.UNREACHABLE))
+    assert_reaped(servers)
+    with ExitStack() as stack:
+        occupy_ports(tmp_path / "run", stack)
+        assert "first start did not complete" in launch("--", "true").ends(codes.USAGE)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [
+        ("server-1.log", "mine", "contains 'server-1.log' but no local-servers.json"),
+        (STATE_FILE, "[]", "is corrupt"),
+        (STATE_FILE, '{"token": "00", "ports": [0], "bootstrapped": true}', "is corrupt"),
+    ],
+)
+def test_a_directory_with_other_files_is_left_unchanged(
+    launch: Start, tmp_path: Path, name: str, text: str, message: str
+) -> None:
+    (tmp_path / name).write_text(text)
+    assert message in launch("--", "true", directory=".").ends(codes.USAGE)
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {name: text}
+
+
+@pytest.mark.parametrize(("flag", "value"), [("--servers", "127.0.0.1:1"), ("--tls-ca", "ca.pem")])
+def test_flags_for_another_cluster_conflict(launch: Start, tmp_path: Path, flag: str, value: str) -> None:
+    assert f"{flag} conflicts with --local-servers" in launch(flag, value, "--", "true").ends(codes.USAGE)
+    assert list(tmp_path.iterdir()) == []
