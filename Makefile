@@ -58,9 +58,13 @@ format: install ## Let ruff format and repair what it can
 	$(BIN)/ruff format .
 
 .PHONY: test
-test: ## Lint and every test (about 9 minutes on two cores)
+test: ## Lint and all tests except adapters and long seed sweeps (about 9 minutes on two cores)
 	@$(MAKE) --no-print-directory --silent --jobs=2 $(STAMP) $(PROTOC_STAMP)
 	@tools/test.sh
+
+.PHONY: test-long
+test-long: $(STAMP) ## The long seed sweeps of the simulator, which make test leaves out (about two minutes)
+	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS)
 
 $(JAX_STAMP): tools/jax-requirements.txt
 	@tools/venv.sh $(PYTHON) .venv-jax tools/jax-requirements.txt -r tools/jax-requirements.txt -e .
@@ -75,6 +79,10 @@ $(TORCH_STAMP): tools/torch-requirements.txt
 .PHONY: test-torch
 test-torch: $(TORCH_STAMP) ## The adapter for PyTorch, on real servers, against torch.optim (in .venv-torch; two minutes)
 	@tools/test_torch.sh $(ARGS)
+
+.PHONY: test-frameworks
+test-frameworks: $(TORCH_STAMP) ## The Transformers, Lightning and Accelerate integrations, on real servers (in .venv-torch)
+	@tools/test_frameworks.sh $(ARGS)
 
 .PHONY: test-engines
 test-engines: $(PEERS_STAMP) ## Workers that Ray and torchrun start, killed and started again (in .venv-peers; two minutes)

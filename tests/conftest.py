@@ -43,6 +43,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "long: a long seed sweep, which make test-long runs and make test leaves out")
     heed_interrupts()
     gc.set_threshold(20_000)
     name = config.getoption("--mutation")

@@ -2,6 +2,7 @@
 # Lint, then every test, in two parts beside each other. Files that start servers, kill them and mostly wait go three
 # at a time (a file's tests share their cluster); what they say comes at the end. Tests that compute go two at a time, at a
 # lower priority: they take the time that the others leave. Runs both parts whatever either says; nothing after lint fails.
+# Tests marked `long` are left to make test-long.
 set -u
 cd "$(dirname "$0")/.."
 
@@ -9,13 +10,13 @@ waiting=(tests/whole tests/process)
 
 if [ "${1:-}" = waiting ]; then
     # In this order: the longest are in tests/whole.
-    exec .venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder "${waiting[@]}"
+    exec .venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder -m "not long" "${waiting[@]}"
 fi
 
 computing=()
 for folder in tests/*/; do
     folder=${folder%/}
-    # tests/adapters has targets of its own: make test-engines, test-gpu, test-jax, test-torch.
+    # tests/adapters has targets of its own: make test-engines, test-frameworks, test-gpu, test-jax, test-torch.
     case " ${waiting[*]} tests/adapters tests/__pycache__ " in
         *" $folder "*) ;;
         *) computing+=("$folder") ;;
@@ -30,7 +31,7 @@ trap 'kill -TERM -- "-$job" 2>/dev/null; rm -f "$said"' EXIT
 
 make --no-print-directory lint || exit 1
 status=0
-nice -n 5 .venv/bin/python -m pytest -n 2 --dist worksteal "${computing[@]}" || status=1
+nice -n 5 .venv/bin/python -m pytest -n 2 --dist worksteal -m "not long" "${computing[@]}" || status=1
 echo "now what ${waiting[*]} say, when they have ended"
 wait "$job" || status=1
 cat "$said"

@@ -23,6 +23,12 @@ def run_churn_seed(seed: int) -> Report:
     return run_case(draw_churn_case(seed))
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_the_first_seeds_break_nothing(seed: int) -> None:
+    run_churn_seed(seed).raise_if_failed()
+
+
+@pytest.mark.long
 def test_members_change_all_the_time_and_nothing_breaks() -> None:
     faults: Counter[str] = Counter()
     changes = 0

@@ -202,10 +202,11 @@ def test_fault_19_a_stalled_loop_costs_at_most_one_election(leads: bool) -> None
     assert len(run.elections(1000, 4500)) == leads
 
 
-def test_fault_20_when_everything_restarts_a_leader_is_there_within_ten_timeouts() -> None:
+@pytest.mark.parametrize("seeds", [10, pytest.param(100, marks=pytest.mark.long)])
+def test_fault_20_when_everything_restarts_a_leader_is_there_within_ten_timeouts(seeds: int) -> None:
     """At p99 over seeds: of 100, one may take longer; in all surroundings but lossy ones none does."""
     waits = []
-    for seed in range(100):
+    for seed in range(seeds):
         nodes = (3, 5)[seed % 2]
         everybody = fault(FaultKind.RESTART_ALL, 700, 100, nodes=tuple(range(1, nodes + 1)), amount=seed)
         profile = Profile(
@@ -217,8 +218,8 @@ def test_fault_20_when_everything_restarts_a_leader_is_there_within_ten_timeouts
         run.watch(run.look_for_leaders)
         run.cluster.run().raise_if_failed()
         waits.append(run.elections(800)[0][0] - 800)
-    assert sorted(waits)[98] <= 10 * TIMEOUT_MS
-    assert sorted(waits)[50] <= 3 * TIMEOUT_MS
+    assert sorted(waits)[seeds - 2] <= 10 * TIMEOUT_MS
+    assert sorted(waits)[seeds // 2] <= 3 * TIMEOUT_MS
 
 
 # --- workers, and states that are wrong -------------------------------------------------------------------------------

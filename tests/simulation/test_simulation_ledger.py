@@ -23,6 +23,12 @@ MET = (
 )
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_the_first_seeds_break_nothing(seed: int) -> None:
+    run_seed(seed).raise_if_failed()
+
+
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_seeds_break_nothing_and_meet_every_fault() -> None:
     """A run that met no fault, or did nothing, proves nothing."""

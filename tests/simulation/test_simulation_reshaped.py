@@ -13,6 +13,12 @@ MOST_SEEDS = 60
 """Where the first seeds draw no wish of some kind that is granted, the next ones do: about one in eight hands over."""
 
 
+@pytest.mark.parametrize("seed", range(2))
+def test_the_first_seeds_break_nothing(seed: int) -> None:
+    run_reshaped_seed(seed).raise_if_failed()
+
+
+@pytest.mark.long
 def test_replicas_that_move_end_with_the_bits_of_the_reference_run() -> None:
     counts: Counter[str] = Counter()
     missing = {"wish to move granted", "wish to drain granted", "wish to transfer granted"}

@@ -5,7 +5,7 @@ import pytest
 from paramserver.lab.simulation.system import run_system_seed
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
 def test_the_whole_system_ends_with_the_bits_of_the_reference_run(seed: int) -> None:
     run_system_seed(seed).raise_if_failed()
 
