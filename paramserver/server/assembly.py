@@ -157,6 +157,7 @@ class Assembly:
             load=self.load,
             lanes=lane_listener,
             post=post,
+            lacking=lacking,
         )
         self.admin = AdminService(
             identity=identity,

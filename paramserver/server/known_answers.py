@@ -11,6 +11,7 @@ ArithmeticError (built in)
 
 from __future__ import annotations
 
+import struct
 from functools import cache
 
 import numpy as np
@@ -18,6 +19,7 @@ import numpy as np
 from paramserver.wire.checksum import digest
 from paramserver.wire.codecs import SCHEMES, decode, encode
 from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.norms import norm_of
 from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
 from paramserver.wire.optimizers.interface import Update
 from paramserver.wire.spec import ModelSpec
@@ -39,6 +41,9 @@ parts of one whole."""
 ROUNDS = "rounds"
 ROUNDS_ANSWER = "507e4e6225bbfd1fe75fdac2bf66ea61"
 """Of the same sum with weights."""
+GROUPS = "parameter groups"
+GROUPS_ANSWER = "65888f1d489777df26a26ea9c4fb8a18"
+"""Of the norm that clipping uses. A server that has it also keeps buffers, gathered values and tracked state."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """What servers knew before they told each other. Never add to it: what is new is asked of every server."""
 
@@ -72,6 +77,7 @@ def known_answers() -> dict[str, bytes]:
         answers[SUMS] = digest([tree_sum([_numbers(seed) for seed in range(7)]).tobytes()])
         answers[ELASTIC] = digest([tree_sum([_numbers(seed) for seed in (0, 2, 3, 6)]).tobytes()])
         answers[ROUNDS] = digest([tree_sum([weighted(_numbers(seed), 50 - seed) for seed in range(5)]).tobytes()])
+        answers[GROUPS] = digest([struct.pack("<2d", norm_of(_numbers(1)[::2].copy()), norm_of(_finite(2)))])
     answers |= {name: bytes.fromhex(text) for name, text in KNOWN_COMMANDS.items()}
     for codec in SCHEMES:
         decoded = decode(codec, _SHORTS.tobytes(), _SHORTS.size)
@@ -84,6 +90,7 @@ def _expected() -> dict[str, bytes]:
         SUMS: SUMS_ANSWER,
         ELASTIC: ELASTIC_ANSWER,
         ROUNDS: ROUNDS_ANSWER,
+        GROUPS: GROUPS_ANSWER,
     }
     texts |= KNOWN_COMMANDS | {codec.name.lower(): scheme.known_answer for codec, scheme in SCHEMES.items()}
     return {name: bytes.fromhex(text) for name, text in texts.items()}
@@ -92,7 +99,7 @@ def _expected() -> dict[str, bytes]:
 def needed(spec: ModelSpec) -> list[str]:
     """By name: what applying this model's updates takes, and not every server knows."""
     names = (spec.optimizer.kind, spec.log_codec.name.lower(), spec.mode.name.lower())
-    return [name for name in names if name not in KNOWN_TO_ALL]
+    return [name for name in names if name not in KNOWN_TO_ALL] + [GROUPS] * bool(spec.param_groups)
 
 
 def _run(optimizer: OptimizerSpec) -> list[bytes]:
@@ -112,6 +119,10 @@ def _run(optimizer: OptimizerSpec) -> list[bytes]:
         scalars = optimizer.update(update)
         weights = out
     return [weights.tobytes(), *(slot.tobytes() for slot in slots), np.array(scalars, "<f8").tobytes()]
+
+
+def _finite(seed: int) -> Flat:
+    return np.nan_to_num(_numbers(seed))
 
 
 def _numbers(seed: int) -> Flat:

@@ -42,7 +42,7 @@ from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.graceful_stop import hand_over
 from paramserver.server.idle_connections import IdleConnections
-from paramserver.server.known_answers import check_arithmetic, known_answers, needed
+from paramserver.server.known_answers import GROUPS, check_arithmetic, known_answers, needed
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.incidents import Incidents
@@ -219,7 +219,7 @@ class Node:
         self._groups, self._hosting = self._parts.groups, self._parts.hosting
         self._groups.moved = dict(disk.moved)
         introductions.on_address = self._groups.says
-        introductions.in_use = lambda: {name for spec in self._specs() for name in needed(spec)}
+        introductions.in_use = self._in_use
         self._alarms = Alarms(
             config=config,
             groups=self._groups,
@@ -468,6 +468,12 @@ class Node:
             "memory_bytes": resident_bytes(os.getpid()),
             "memory_bytes_bound": sum(bound.values()),
         }
+
+    def _in_use(self) -> set[str]:
+        """The known answers that another node needs in order to hold the shards here."""
+        shards = self._parts.shards_here()
+        names = {name for shard in shards for name in needed(shard.info.create.spec)}
+        return names | {GROUPS for shard in shards if shard.extended}
 
     def _specs(self) -> list[ModelSpec]:
         """Of each shard here."""

@@ -198,6 +198,7 @@ class _PushKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumT
     SKIP_STEP: _PushKind.ValueType  # 2
     EMPTY: _PushKind.ValueType  # 3
     INITIAL: _PushKind.ValueType  # 4
+    RELEASE: _PushKind.ValueType  # 5
 
 class PushKind(_PushKind, metaclass=_PushKindEnumTypeWrapper): ...
 
@@ -206,6 +207,7 @@ GRADIENT: PushKind.ValueType  # 1
 SKIP_STEP: PushKind.ValueType  # 2
 EMPTY: PushKind.ValueType  # 3
 INITIAL: PushKind.ValueType  # 4
+RELEASE: PushKind.ValueType  # 5
 global___PushKind = PushKind
 
 class _BlockStatus:
@@ -222,6 +224,8 @@ class _BlockStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     STORED: _BlockStatus.ValueType  # 5
     NOT_NEWER: _BlockStatus.ValueType  # 6
     WAIT: _BlockStatus.ValueType  # 7
+    SUMMED: _BlockStatus.ValueType  # 8
+    RELEASED: _BlockStatus.ValueType  # 9
 
 class BlockStatus(_BlockStatus, metaclass=_BlockStatusEnumTypeWrapper): ...
 
@@ -233,6 +237,8 @@ VALUE: BlockStatus.ValueType  # 4
 STORED: BlockStatus.ValueType  # 5
 NOT_NEWER: BlockStatus.ValueType  # 6
 WAIT: BlockStatus.ValueType  # 7
+SUMMED: BlockStatus.ValueType  # 8
+RELEASED: BlockStatus.ValueType  # 9
 global___BlockStatus = BlockStatus
 
 @typing.final
@@ -303,18 +309,32 @@ class TensorSpec(google.protobuf.message.Message):
     NAME_FIELD_NUMBER: builtins.int
     SHAPE_FIELD_NUMBER: builtins.int
     DTYPE_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    BUFFER_FIELD_NUMBER: builtins.int
+    ALIASES_FIELD_NUMBER: builtins.int
     name: builtins.str
     dtype: global___DType.ValueType
+    group: builtins.int
+    """index into the parameter groups, if the model has any"""
+    buffer: builtins.bool
+    """not trained: a push replaces its values. Buffers follow all other tensors"""
     @property
     def shape(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def aliases(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """further names of a tied tensor, for exported weights"""
+
     def __init__(
         self,
         *,
         name: builtins.str = ...,
         shape: collections.abc.Iterable[builtins.int] | None = ...,
         dtype: global___DType.ValueType = ...,
+        group: builtins.int = ...,
+        buffer: builtins.bool = ...,
+        aliases: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dtype", b"dtype", "name", b"name", "shape", b"shape"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["aliases", b"aliases", "buffer", b"buffer", "dtype", b"dtype", "group", b"group", "name", b"name", "shape", b"shape"]) -> None: ...
 
 global___TensorSpec = TensorSpec
 
@@ -434,6 +454,7 @@ class OptimizerSpec(google.protobuf.message.Message):
     MOMENTUM_FIELD_NUMBER: builtins.int
     ADAM_FIELD_NUMBER: builtins.int
     NAMED_FIELD_NUMBER: builtins.int
+    GROUPED_FIELD_NUMBER: builtins.int
     @property
     def sgd(self) -> global___Sgd: ...
     @property
@@ -442,6 +463,8 @@ class OptimizerSpec(google.protobuf.message.Message):
     def adam(self) -> global___Adam: ...
     @property
     def named(self) -> global___NamedOptimizer: ...
+    @property
+    def grouped(self) -> global___GroupedOptimizer: ...
     def __init__(
         self,
         *,
@@ -449,12 +472,36 @@ class OptimizerSpec(google.protobuf.message.Message):
         momentum: global___Momentum | None = ...,
         adam: global___Adam | None = ...,
         named: global___NamedOptimizer | None = ...,
+        grouped: global___GroupedOptimizer | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["adam", b"adam", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["adam", b"adam", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["sgd", "momentum", "adam", "named"] | None: ...
+    def HasField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["sgd", "momentum", "adam", "named", "grouped"] | None: ...
 
 global___OptimizerSpec = OptimizerSpec
+
+@typing.final
+class GroupedOptimizer(google.protobuf.message.Message):
+    """A kind of its own, so that servers and clients without parameter groups reject the model instead of ignoring them."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DEFAULTS_FIELD_NUMBER: builtins.int
+    GROUPS_FIELD_NUMBER: builtins.int
+    @property
+    def defaults(self) -> global___OptimizerSpec: ...
+    @property
+    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___OptimizerSpec]: ...
+    def __init__(
+        self,
+        *,
+        defaults: global___OptimizerSpec | None = ...,
+        groups: collections.abc.Iterable[global___OptimizerSpec] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["defaults", b"defaults"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["defaults", b"defaults", "groups", b"groups"]) -> None: ...
+
+global___GroupedOptimizer = GroupedOptimizer
 
 @typing.final
 class ModelSpec(google.protobuf.message.Message):
@@ -1867,6 +1914,7 @@ class PushHello(google.protobuf.message.Message):
     PROTOCOL_FIELD_NUMBER: builtins.int
     WEIGHTS_CODEC_FIELD_NUMBER: builtins.int
     LANE_FIELD_NUMBER: builtins.int
+    RESUMED_STEP_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -1884,6 +1932,8 @@ class PushHello(google.protobuf.message.Message):
     """of the weights in the replies"""
     lane: builtins.int
     """the newest lane that this client speaks; 0: all goes over this stream"""
+    resumed_step: builtins.int
+    """the step at which a restarted rank resumed"""
     def __init__(
         self,
         *,
@@ -1900,8 +1950,11 @@ class PushHello(google.protobuf.message.Message):
         protocol: builtins.int = ...,
         weights_codec: global___Codec.ValueType = ...,
         lane: builtins.int = ...,
+        resumed_step: builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "initialization_epoch", b"initialization_epoch", "lane", b"lane", "lease_epoch", b"lease_epoch", "model", b"model", "placement_epoch", b"placement_epoch", "protocol", b"protocol", "rank", b"rank", "view", b"view", "want_weights", b"want_weights", "weights_codec", b"weights_codec"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "resumed_step", b"resumed_step"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "cluster", b"cluster", "generation", b"generation", "group", b"group", "initialization_epoch", b"initialization_epoch", "lane", b"lane", "lease_epoch", b"lease_epoch", "model", b"model", "placement_epoch", b"placement_epoch", "protocol", b"protocol", "rank", b"rank", "resumed_step", b"resumed_step", "view", b"view", "want_weights", b"want_weights", "weights_codec", b"weights_codec"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_resumed_step", b"_resumed_step"]) -> typing.Literal["resumed_step"] | None: ...
 
 global___PushHello = PushHello
 
@@ -1933,6 +1986,34 @@ class LaneOffer(google.protobuf.message.Message):
 global___LaneOffer = LaneOffer
 
 @typing.final
+class StepPlan(google.protobuf.message.Message):
+    """What all ranks must agree on for one step. The leader compares the serialized bytes."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HYPERPARAMETERS_FIELD_NUMBER: builtins.int
+    MAX_GRAD_NORM_FIELD_NUMBER: builtins.int
+    TRACKED_FIELD_NUMBER: builtins.int
+    max_grad_norm: builtins.float
+    """0: no clipping"""
+    tracked: builtins.str
+    """the names of the objects whose state each rank stores"""
+    @property
+    def hyperparameters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+        """of each parameter group in turn, in the order of the optimizer's parameters"""
+
+    def __init__(
+        self,
+        *,
+        hyperparameters: collections.abc.Iterable[builtins.float] | None = ...,
+        max_grad_norm: builtins.float = ...,
+        tracked: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["hyperparameters", b"hyperparameters", "max_grad_norm", b"max_grad_norm", "tracked", b"tracked"]) -> None: ...
+
+global___StepPlan = StepPlan
+
+@typing.final
 class PushHeader(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1946,6 +2027,11 @@ class PushHeader(google.protobuf.message.Message):
     PART_FIELD_NUMBER: builtins.int
     SCALARS_FIELD_NUMBER: builtins.int
     LANE_FIELD_NUMBER: builtins.int
+    PLAN_FIELD_NUMBER: builtins.int
+    ABSENT_FIELD_NUMBER: builtins.int
+    HOLD_FIELD_NUMBER: builtins.int
+    NORM_FIELD_NUMBER: builtins.int
+    VIEW_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     kind: global___PushKind.ValueType
@@ -1958,6 +2044,16 @@ class PushHeader(google.protobuf.message.Message):
     """INITIAL, of a model that is loaded: 0 weights, n the optimizer's n-th array beside them"""
     lane: global___LaneAnswer.ValueType
     """and nothing else: to an offer"""
+    plan: builtins.bytes
+    """a StepPlan; empty: the hyperparameters of the spec"""
+    absent: builtins.bytes
+    """bit n, little-endian: this rank has no value for the block's n-th tensor"""
+    hold: builtins.bool
+    """the sum is not logged before this rank sends RELEASE. A plan that clips implies it"""
+    norm: builtins.float
+    """RELEASE: the norm of the whole mean gradient; -1: skip the step"""
+    view: builtins.int
+    """RELEASE: the view whose sums gave `norm`; 0: it holds for every view"""
     @property
     def hello(self) -> global___PushHello: ...
     @property
@@ -1977,9 +2073,15 @@ class PushHeader(google.protobuf.message.Message):
         part: builtins.int = ...,
         scalars: collections.abc.Iterable[builtins.float] | None = ...,
         lane: global___LaneAnswer.ValueType = ...,
+        plan: builtins.bytes = ...,
+        absent: builtins.bytes = ...,
+        hold: builtins.bool = ...,
+        norm: builtins.float | None = ...,
+        view: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["hello", b"hello"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "codec", b"codec", "crc", b"crc", "hello", b"hello", "kind", b"kind", "lane", b"lane", "part", b"part", "scalars", b"scalars", "step", b"step", "want_weights", b"want_weights"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_norm", b"_norm", "hello", b"hello", "norm", b"norm"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "absent", b"absent", "block", b"block", "codec", b"codec", "crc", b"crc", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "norm", b"norm", "part", b"part", "plan", b"plan", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
 
 global___PushHeader = PushHeader
 
@@ -2018,6 +2120,10 @@ class BlockHeader(google.protobuf.message.Message):
     SCALARS_FIELD_NUMBER: builtins.int
     AGE_MS_FIELD_NUMBER: builtins.int
     LANE_FIELD_NUMBER: builtins.int
+    NORM_FIELD_NUMBER: builtins.int
+    HOLDS_FIELD_NUMBER: builtins.int
+    RECORDS_FIELD_NUMBER: builtins.int
+    IDENTICAL_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     version: builtins.int
@@ -2028,6 +2134,14 @@ class BlockHeader(google.protobuf.message.Message):
     term: builtins.int
     age_ms: builtins.int
     """pulls with linearizable or bounded_ms: at most this old when the block was read; else 0"""
+    norm: builtins.float
+    """SUMMED: the norm of this block's mean gradient. APPLIED, DUPLICATE: that of the whole step. -1: the step is skipped."""
+    holds: builtins.bool
+    """STREAM_OPEN: this leader supports `hold` and RELEASE"""
+    records: builtins.bool
+    """pulls of a pinned version: the group keeps tracked state of this model"""
+    identical: builtins.bool
+    """APPLIED: several ranks contributed, all with the same checksum"""
     @property
     def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
         """pulls of a pinned version: the optimizer's numbers of the block"""
@@ -2050,9 +2164,14 @@ class BlockHeader(google.protobuf.message.Message):
         scalars: collections.abc.Iterable[builtins.float] | None = ...,
         age_ms: builtins.int = ...,
         lane: global___LaneOffer | None = ...,
+        norm: builtins.float | None = ...,
+        holds: builtins.bool = ...,
+        records: builtins.bool = ...,
+        identical: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["lane", b"lane"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "block", b"block", "codec", b"codec", "crc", b"crc", "lane", b"lane", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_norm", b"_norm", "lane", b"lane", "norm", b"norm"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "age_ms", b"age_ms", "block", b"block", "codec", b"codec", "crc", b"crc", "holds", b"holds", "identical", b"identical", "lane", b"lane", "norm", b"norm", "records", b"records", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
 
 global___BlockHeader = BlockHeader
 
@@ -2156,6 +2275,271 @@ class PullRequest(google.protobuf.message.Message):
     def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
 
 global___PullRequest = PullRequest
+
+@typing.final
+class AddGathered(google.protobuf.message.Message):
+    """---- small values of ranks
+    `position`: the number of steps that the rank had pushed when it called. `absent`: set by the leader; bit r: rank r has
+    restarted past this call and will send no value.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    RANK_FIELD_NUMBER: builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: builtins.int
+    POSITION_FIELD_NUMBER: builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
+    ABSENT_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    rank: builtins.int
+    lease_epoch: builtins.int
+    position: builtins.int
+    key: builtins.str
+    value: builtins.bytes
+    absent: builtins.int
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        rank: builtins.int = ...,
+        lease_epoch: builtins.int = ...,
+        position: builtins.int = ...,
+        key: builtins.str = ...,
+        value: builtins.bytes = ...,
+        absent: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["absent", b"absent", "generation", b"generation", "key", b"key", "lease_epoch", b"lease_epoch", "model", b"model", "position", b"position", "rank", b"rank", "value", b"value"]) -> None: ...
+
+global___AddGathered = AddGathered
+
+@typing.final
+class GatherRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    ADD_FIELD_NUMBER: builtins.int
+    WAIT_MS_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    group: builtins.int
+    wait_ms: builtins.int
+    @property
+    def add(self) -> global___AddGathered: ...
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        group: builtins.int = ...,
+        add: global___AddGathered | None = ...,
+        wait_ms: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["add", b"add"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add", b"add", "cluster", b"cluster", "group", b"group", "wait_ms", b"wait_ms"]) -> None: ...
+
+global___GatherRequest = GatherRequest
+
+@typing.final
+class Gathered(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    RANKS_FIELD_NUMBER: builtins.int
+    VALUES_FIELD_NUMBER: builtins.int
+    COMPLETE_FIELD_NUMBER: builtins.int
+    position: builtins.int
+    key: builtins.str
+    complete: builtins.bool
+    @property
+    def ranks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        position: builtins.int = ...,
+        key: builtins.str = ...,
+        ranks: collections.abc.Iterable[builtins.int] | None = ...,
+        values: collections.abc.Iterable[builtins.bytes] | None = ...,
+        complete: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["complete", b"complete", "key", b"key", "position", b"position", "ranks", b"ranks", "values", b"values"]) -> None: ...
+
+global___Gathered = Gathered
+
+@typing.final
+class GatherResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GATHERED_FIELD_NUMBER: builtins.int
+    MISSING_FIELD_NUMBER: builtins.int
+    @property
+    def gathered(self) -> global___Gathered: ...
+    @property
+    def missing(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        gathered: global___Gathered | None = ...,
+        missing: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["gathered", b"gathered"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["gathered", b"gathered", "missing", b"missing"]) -> None: ...
+
+global___GatherResponse = GatherResponse
+
+@typing.final
+class PutState(google.protobuf.message.Message):
+    """`lease_epoch` 0: for a model that is being loaded from a checkpoint and is not open yet."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    RANK_FIELD_NUMBER: builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    rank: builtins.int
+    lease_epoch: builtins.int
+    step: builtins.int
+    key: builtins.str
+    value: builtins.bytes
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        rank: builtins.int = ...,
+        lease_epoch: builtins.int = ...,
+        step: builtins.int = ...,
+        key: builtins.str = ...,
+        value: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["generation", b"generation", "key", b"key", "lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank", "step", b"step", "value", b"value"]) -> None: ...
+
+global___PutState = PutState
+
+@typing.final
+class PutStateRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    PUT_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    group: builtins.int
+    @property
+    def put(self) -> global___PutState: ...
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        group: builtins.int = ...,
+        put: global___PutState | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["put", b"put"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "group", b"group", "put", b"put"]) -> None: ...
+
+global___PutStateRequest = PutStateRequest
+
+@typing.final
+class PutStateResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___PutStateResponse = PutStateResponse
+
+@typing.final
+class RankRecord(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    RANK_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
+    key: builtins.str
+    rank: builtins.int
+    step: builtins.int
+    value: builtins.bytes
+    def __init__(
+        self,
+        *,
+        key: builtins.str = ...,
+        rank: builtins.int = ...,
+        step: builtins.int = ...,
+        value: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["key", b"key", "rank", b"rank", "step", b"step", "value", b"value"]) -> None: ...
+
+global___RankRecord = RankRecord
+
+@typing.final
+class GetStateRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    RANK_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    group: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    key: builtins.str
+    rank: builtins.int
+    step: builtins.int
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        group: builtins.int = ...,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        key: builtins.str = ...,
+        rank: builtins.int = ...,
+        step: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "key", b"key", "model", b"model", "rank", b"rank", "step", b"step"]) -> None: ...
+
+global___GetStateRequest = GetStateRequest
+
+@typing.final
+class GetStateResponse(google.protobuf.message.Message):
+    """`record`: the newest one of that key and rank up to `step`. `index`: the same of every key and rank, without values."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECORD_FIELD_NUMBER: builtins.int
+    INDEX_FIELD_NUMBER: builtins.int
+    @property
+    def record(self) -> global___RankRecord: ...
+    @property
+    def index(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankRecord]: ...
+    def __init__(
+        self,
+        *,
+        record: global___RankRecord | None = ...,
+        index: collections.abc.Iterable[global___RankRecord] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["record", b"record"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["index", b"index", "record", b"record"]) -> None: ...
+
+global___GetStateResponse = GetStateResponse
 
 @typing.final
 class AnnouncementsRequest(google.protobuf.message.Message):
@@ -3703,6 +4087,8 @@ class ShardCommand(google.protobuf.message.Message):
     UNPIN_FIELD_NUMBER: builtins.int
     DELETE_FIELD_NUMBER: builtins.int
     LOAD_FIELD_NUMBER: builtins.int
+    ADD_GATHERED_FIELD_NUMBER: builtins.int
+    PUT_STATE_FIELD_NUMBER: builtins.int
     @property
     def create(self) -> global___CreateShard: ...
     @property
@@ -3721,6 +4107,10 @@ class ShardCommand(google.protobuf.message.Message):
     def delete(self) -> global___DeleteShard: ...
     @property
     def load(self) -> global___LoadShard: ...
+    @property
+    def add_gathered(self) -> global___AddGathered: ...
+    @property
+    def put_state(self) -> global___PutState: ...
     def __init__(
         self,
         *,
@@ -3733,10 +4123,12 @@ class ShardCommand(google.protobuf.message.Message):
         unpin: global___UnpinShard | None = ...,
         delete: global___DeleteShard | None = ...,
         load: global___LoadShard | None = ...,
+        add_gathered: global___AddGathered | None = ...,
+        put_state: global___PutState | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "open", b"open", "pin", b"pin", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "open", b"open", "pin", b"pin", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load"] | None: ...
+    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "open", b"open", "pin", b"pin", "put_state", b"put_state", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "open", b"open", "pin", b"pin", "put_state", b"put_state", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state"] | None: ...
 
 global___ShardCommand = ShardCommand
 

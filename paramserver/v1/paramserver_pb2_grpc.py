@@ -696,6 +696,21 @@ class DataStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.PullRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.FromString,
                 )
+        self.Gather = channel.unary_unary(
+                '/paramserver.v1.Data/Gather',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.GatherRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.GatherResponse.FromString,
+                )
+        self.PutState = channel.unary_unary(
+                '/paramserver.v1.Data/PutState',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.PutStateRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.PutStateResponse.FromString,
+                )
+        self.GetState = channel.unary_unary(
+                '/paramserver.v1.Data/GetState',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.GetStateRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.GetStateResponse.FromString,
+                )
 
 
 class DataServicer(object):
@@ -723,6 +738,28 @@ class DataServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Gather(self, request, context):
+        """Small values of ranks, kept by the group that holds the model's first block. All three are served by its leader.
+        until every rank has a value, or for `wait_ms`
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutState(self, request, context):
+        """committed when it returns
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetState(self, request, context):
+        """linearizable
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DataServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -740,6 +777,21 @@ def add_DataServicer_to_server(servicer, server):
                     servicer.Pull,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.PullRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.SerializeToString,
+            ),
+            'Gather': grpc.unary_unary_rpc_method_handler(
+                    servicer.Gather,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.GatherRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.GatherResponse.SerializeToString,
+            ),
+            'PutState': grpc.unary_unary_rpc_method_handler(
+                    servicer.PutState,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.PutStateRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.PutStateResponse.SerializeToString,
+            ),
+            'GetState': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetState,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.GetStateRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.GetStateResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -800,6 +852,57 @@ class Data(object):
         return grpc.experimental.unary_stream(request, target, '/paramserver.v1.Data/Pull',
             paramserver_dot_v1_dot_paramserver__pb2.PullRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Gather(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/Gather',
+            paramserver_dot_v1_dot_paramserver__pb2.GatherRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.GatherResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def PutState(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/PutState',
+            paramserver_dot_v1_dot_paramserver__pb2.PutStateRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.PutStateResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def GetState(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/GetState',
+            paramserver_dot_v1_dot_paramserver__pb2.GetStateRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.GetStateResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -401,6 +401,26 @@ class DataStub:
     ]
     """any replica"""
 
+    Gather: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.GatherRequest,
+        paramserver.v1.paramserver_pb2.GatherResponse,
+    ]
+    """Small values of ranks, kept by the group that holds the model's first block. All three are served by its leader.
+    until every rank has a value, or for `wait_ms`
+    """
+
+    PutState: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.PutStateRequest,
+        paramserver.v1.paramserver_pb2.PutStateResponse,
+    ]
+    """committed when it returns"""
+
+    GetState: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.GetStateRequest,
+        paramserver.v1.paramserver_pb2.GetStateResponse,
+    ]
+    """linearizable"""
+
 class DataAsyncStub:
     """---- data groups"""
 
@@ -421,6 +441,26 @@ class DataAsyncStub:
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
     """any replica"""
+
+    Gather: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.GatherRequest,
+        paramserver.v1.paramserver_pb2.GatherResponse,
+    ]
+    """Small values of ranks, kept by the group that holds the model's first block. All three are served by its leader.
+    until every rank has a value, or for `wait_ms`
+    """
+
+    PutState: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.PutStateRequest,
+        paramserver.v1.paramserver_pb2.PutStateResponse,
+    ]
+    """committed when it returns"""
+
+    GetState: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.GetStateRequest,
+        paramserver.v1.paramserver_pb2.GetStateResponse,
+    ]
+    """linearizable"""
 
 class DataServicer(metaclass=abc.ABCMeta):
     """---- data groups"""
@@ -448,6 +488,32 @@ class DataServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
         """any replica"""
+
+    @abc.abstractmethod
+    def Gather(
+        self,
+        request: paramserver.v1.paramserver_pb2.GatherRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.GatherResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.GatherResponse]]:
+        """Small values of ranks, kept by the group that holds the model's first block. All three are served by its leader.
+        until every rank has a value, or for `wait_ms`
+        """
+
+    @abc.abstractmethod
+    def PutState(
+        self,
+        request: paramserver.v1.paramserver_pb2.PutStateRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.PutStateResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.PutStateResponse]]:
+        """committed when it returns"""
+
+    @abc.abstractmethod
+    def GetState(
+        self,
+        request: paramserver.v1.paramserver_pb2.GetStateRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.GetStateResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.GetStateResponse]]:
+        """linearizable"""
 
 def add_DataServicer_to_server(servicer: DataServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 

@@ -20,18 +20,21 @@ from paramserver.wire import gradient_codecs
 from paramserver.wire.codecs import Codec, check_bound
 from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.protos import enum_value
-from paramserver.wire.spec import BLOCK_BYTES_MAX, GradientCodec
+from paramserver.wire.spec import BLOCK_BYTES_MAX, BLOCK_TENSORS_MAX, GradientCodec
 
 PROTOCOL = 1
 """`PushHello.protocol`."""
 PAYLOAD_BYTES_MAX = BLOCK_BYTES_MAX
-HEADER_BYTES_MAX = 4096
+HEADER_BYTES_MAX = 32_768
+"""Leaves room for the hyperparameters of the largest number of parameter groups."""
 MESSAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + HEADER_BYTES_MAX + 16
 """Bound for gRPC's receive limit on the hot path."""
 STEP_MAX = 2**62
 """Steps, versions, views and epochs stay below: no sum of two of them overflows anywhere."""
-SCALARS_MAX = 6
-"""Numbers an optimizer has of a block."""
+SCALARS_MAX = 1 + BLOCK_TENSORS_MAX
+"""Numbers that a block keeps alongside its arrays. With parameter groups: a norm, and a count per tensor."""
+SKIPPED, NO_NORM = -1.0, -2.0
+"""In place of a gradient's norm: the step is skipped; no norm was computed."""
 IDENTITY_BYTES = 16
 """Of a cluster id."""
 
@@ -47,6 +50,8 @@ class PushKind(IntEnum):
     EMPTY = 3
     """Zeros in the sum, without sending them."""
     INITIAL = 4
+    RELEASE = 5
+    """No contribution: the rank allows the held sums of the step to be applied (S15 held-sums)."""
 
 
 class BlockStatus(IntEnum):
@@ -59,6 +64,10 @@ class BlockStatus(IntEnum):
     """A pull asked for newer ones only; `version` is what there is."""
     WAIT = 7
     """No block: a patient pull lets others go first."""
+    SUMMED = 8
+    """The block's sum is complete and held; `norm` is that of its mean. The final answer follows later."""
+    RELEASED = 9
+    """The answer to RELEASE."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +89,8 @@ class Hello:
     """Of the weights that come back on this stream."""
     lane: int = 0
     """The newest lane that the client speaks (`wire.lanes`); 0: none."""
+    resumed_step: int | None = None
+    """The step at which a restarted rank resumed. It makes no `gather` call that precedes that step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +109,14 @@ class PushFrame:
     """With part 0 of such a one: the optimizer's numbers of the block."""
     payload: memoryview | bytes = b""
     hello: Hello | None = None
+    plan: bytes = b""
+    """The encoded `wire.plan.Plan` of the step."""
+    absent: int = 0
+    """Bit n: the rank has no value for the block's n-th tensor."""
+    hold: bool = False
+    norm: float = NO_NORM
+    """RELEASE: the norm of the whole mean gradient, computed from the sums of `view`; view 0: from any."""
+    view: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,6 +137,14 @@ class BlockFrame:
     scalars: tuple[float, ...] = ()
     """Of a pull of a pinned version: the optimizer's numbers of the block."""
     payload: memoryview | bytes = b""
+    norm: float = NO_NORM
+    """Of the mean gradient of the step that made `version`, or SKIPPED."""
+    holds: bool = False
+    """STREAM_OPEN: the leader can hold sums."""
+    records: bool = False
+    """Of a pull of a pinned version: the group keeps tracked state of the model."""
+    identical: bool = False
+    """APPLIED: several ranks contributed, all with the same checksum."""
     encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
 
@@ -138,6 +165,11 @@ def push_header(frame: PushFrame) -> bytes:
         want_weights=frame.want_weights,
         part=frame.part,
         scalars=frame.scalars,
+        plan=frame.plan,
+        absent=mask_bytes(frame.absent),
+        hold=frame.hold,
+        norm=None if frame.norm == NO_NORM else frame.norm,
+        view=frame.view,
     ).SerializeToString()
 
 
@@ -160,6 +192,8 @@ def _push(header: Any, payload: memoryview) -> PushFrame:
     gradient_codecs.check_bound(codec, len(payload))
     if len(header.scalars) > SCALARS_MAX or not all(map(math.isfinite, header.scalars)):
         raise invalid("scalars", f"at most {SCALARS_MAX} finite numbers", list(header.scalars[: SCALARS_MAX + 1]))
+    if len(header.plan) + len(header.absent) > HEADER_BYTES_MAX:
+        raise invalid("plan", f"at most {HEADER_BYTES_MAX} bytes", f"{len(header.plan) + len(header.absent)} bytes")
     return PushFrame(
         block=header.block,
         step=_bounded("step", header.step),
@@ -169,6 +203,11 @@ def _push(header: Any, payload: memoryview) -> PushFrame:
         want_weights=header.want_weights,
         part=header.part,
         scalars=tuple(header.scalars),
+        plan=header.plan,
+        absent=int.from_bytes(header.absent, "little"),
+        hold=header.hold,
+        norm=_norm(header),
+        view=header.view,
         payload=payload,
     )
 
@@ -193,6 +232,10 @@ def block_header(frame: BlockFrame) -> bytes:
         view=frame.view,
         term=frame.term,
         age_ms=frame.age_ms,
+        norm=None if frame.norm == NO_NORM else frame.norm,
+        holds=frame.holds,
+        identical=frame.identical,
+        records=frame.records,
         scalars=frame.scalars,
     ).SerializeToString()
 
@@ -220,9 +263,28 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
         view=_bounded("view", header.view),
         term=header.term,
         age_ms=_bounded("age_ms", header.age_ms),
+        norm=_norm(header),
+        holds=header.holds,
+        identical=header.identical,
+        records=header.records,
         scalars=tuple(header.scalars),
         payload=payload,
     )
+
+
+def mask_bytes(mask: int) -> bytes:
+    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
+
+
+def is_norm(value: float) -> bool:
+    return 0 <= value < math.inf or value in (SKIPPED, NO_NORM)
+
+
+def _norm(header: Any) -> float:
+    norm: float = header.norm if header.HasField("norm") else NO_NORM
+    if not is_norm(norm):
+        raise invalid("norm", "a finite number >= 0, or -1", norm)
+    return norm
 
 
 # --- the two fields by hand -----------------------------------------------------------------------------------------
@@ -328,6 +390,7 @@ def _hello_to_proto(hello: Hello) -> Any:
         protocol=hello.protocol,
         weights_codec=int(hello.weights_codec),  # type: ignore[arg-type]
         lane=hello.lane,
+        resumed_step=hello.resumed_step,
     )
 
 
@@ -350,6 +413,7 @@ def _hello_from_proto(message: Any) -> Hello:
         protocol=message.protocol,
         weights_codec=enum_value(Codec, "hello.weights_codec", message.weights_codec or Codec.FP32),
         lane=message.lane,
+        resumed_step=message.resumed_step if message.HasField("resumed_step") else None,
     )
 
 

@@ -1,10 +1,10 @@
 """Where each tensor lies in a model's flat space, and how that space is cut into blocks.
 
 Tensors lie one after the other in the order of the spec, row-major, as little-endian float32; block i is elements [i
-* n, (i + 1) * n) with n = block_bytes / 4, the last one may be shorter. The one block order of a step is ascending.
-Invariants: every element is in exactly one tensor and one block; what a step does for each tensor is done inside
-NumPy, or was prepared before, so that ten thousand small tensors cost hardly more than one of their bytes. Must not
-know: servers, codecs, sockets.
+* n, (i + 1) * n) with n = block_bytes / 4, the last one may be shorter. Buffers start a block of their own, so the
+block before them may be shorter too. The one block order of a step is ascending. Invariants: every element is in
+exactly one tensor and one block; what a step does for each tensor is done inside NumPy, or was prepared before, so that
+ten thousand small tensors cost hardly more than one of their bytes. Must not know: servers, codecs, sockets.
 """
 
 from __future__ import annotations
@@ -29,7 +29,16 @@ FLOAT = np.dtype("<f4")
 class Layout:
     """The layout of a valid spec. Sizes are in elements unless the name says bytes."""
 
-    __slots__ = ("_offsets", "_plan", "block_elements_full", "blocks", "elements", "spec")
+    __slots__ = (
+        "_offsets",
+        "_plan",
+        "block_elements_full",
+        "blocks",
+        "elements",
+        "spec",
+        "trained_blocks",
+        "trained_elements",
+    )
 
     def __init__(self, spec: ModelSpec) -> None:
         self.spec = spec
@@ -40,14 +49,37 @@ class Layout:
             self._offsets.append(self.elements)
             self.elements += tensor.elements
         self.block_elements_full = spec.block_bytes // FLOAT.itemsize
-        self.blocks = -(-self.elements // self.block_elements_full)
+        buffers = sum(tensor.elements for tensor in spec.tensors if tensor.buffer) if spec.param_groups else 0
+        self.trained_elements = self.elements - buffers
+        """The elements before the first buffer."""
+        self.trained_blocks = -(-self.trained_elements // self.block_elements_full)
+        """The blocks before the first one that holds buffers."""
+        self.blocks = self.trained_blocks - (-buffers // self.block_elements_full)
 
     def block_slice(self, block: int) -> slice:
         """The block's elements in the flat space. Raises `Refusal` for a block outside the model."""
         if not 0 <= block < self.blocks:
             raise invalid("block", f"0 to {self.blocks - 1}", block)
-        start = block * self.block_elements_full
-        return slice(start, min(start + self.block_elements_full, self.elements))
+        size = self.block_elements_full
+        if block < self.trained_blocks:
+            return slice(block * size, min((block + 1) * size, self.trained_elements))
+        start = self.trained_elements + (block - self.trained_blocks) * size
+        return slice(start, min(start + size, self.elements))
+
+    def blocks_of(self, place: slice) -> range:
+        """The blocks that hold one tensor's elements."""
+        size = self.block_elements_full
+        first, start = (0, 0) if place.start < self.trained_elements else (self.trained_blocks, self.trained_elements)
+        return range(first + (place.start - start) // size, first + (place.stop - 1 - start) // size + 1)
+
+    def tensors_in(self, block: int) -> range:
+        """The positions of the tensors that have elements in the block."""
+        place = self.block_slice(block)
+        return range(bisect_right(self._offsets, place.start) - 1, bisect_right(self._offsets, place.stop - 1))
+
+    def holds_buffers(self, block: int) -> bool:
+        """Such a block is always sent and logged as fp32, may hold any value, and has no optimizer state."""
+        return block >= self.trained_blocks
 
     def block_elements(self, block: int) -> int:
         place = self.block_slice(block)

@@ -70,7 +70,7 @@ def enum_value(kind: Callable[[int], E], field: str, value: int) -> E:
         raise invalid(field, f"one of {names}", value) from None
 
 
-_OWN_MESSAGES = frozenset(field.name for field in pb.OptimizerSpec.DESCRIPTOR.fields) - {"named"}
+_OWN_MESSAGES = frozenset(field.name for field in pb.OptimizerSpec.DESCRIPTOR.fields) - {"named", "grouped"}
 """Kinds of optimizers that have a message of their own, as all had at first."""
 
 
@@ -100,11 +100,31 @@ def optimizer_from_proto(message: Any) -> OptimizerSpec:
         raise invalid("optimizer", str(error), ", ".join(parameter.name for parameter in own.parameters)) from None
 
 
+def _tensor_to_proto(tensor: TensorSpec) -> Any:
+    return pb.TensorSpec(
+        name=tensor.name,
+        shape=tensor.shape,
+        dtype=int(tensor.dtype),  # type: ignore[arg-type]
+        group=tensor.group,
+        buffer=tensor.buffer,
+        aliases=tensor.aliases,
+    )
+
+
+def _tensor_from_proto(position: int, message: Any) -> TensorSpec:
+    dtype = enum_value(DType, f"tensors[{position}].dtype", message.dtype)
+    return TensorSpec(message.name, tuple(message.shape), dtype, message.group, message.buffer, tuple(message.aliases))
+
+
 def spec_to_proto(spec: ModelSpec) -> Any:
+    optimizer = optimizer_to_proto(spec.optimizer)
+    if spec.param_groups:
+        groups = map(optimizer_to_proto, spec.param_groups)
+        optimizer = pb.OptimizerSpec(grouped=pb.GroupedOptimizer(defaults=optimizer, groups=groups))
     return pb.ModelSpec(
         name=spec.name,
-        tensors=[pb.TensorSpec(name=t.name, shape=t.shape, dtype=int(t.dtype)) for t in spec.tensors],  # type: ignore[arg-type]
-        optimizer=optimizer_to_proto(spec.optimizer),
+        tensors=[_tensor_to_proto(tensor) for tensor in spec.tensors],
+        optimizer=optimizer,
         ranks=spec.ranks,
         reduction=int(spec.reduction),  # type: ignore[arg-type]
         non_finite=int(spec.non_finite),  # type: ignore[arg-type]
@@ -147,13 +167,12 @@ def shared_spec_proto(spec: ModelSpec) -> Any:
 def spec_from_proto(message: Any) -> ModelSpec:
     """The spec, not yet validated. Reduction, policy, block size and the log's codec may be left out: mean, reject,
     1 MiB, fp32. Raises `Refusal` for values outside their enum."""
+    optimizer = message.optimizer
     return ModelSpec(
         name=message.name,
-        tensors=tuple(
-            TensorSpec(t.name, tuple(t.shape), enum_value(DType, f"tensors[{i}].dtype", t.dtype))
-            for i, t in enumerate(message.tensors)
-        ),
-        optimizer=optimizer_from_proto(message.optimizer),
+        tensors=tuple(_tensor_from_proto(position, tensor) for position, tensor in enumerate(message.tensors)),
+        optimizer=optimizer_from_proto(optimizer.grouped.defaults if optimizer.HasField("grouped") else optimizer),
+        param_groups=tuple(map(optimizer_from_proto, optimizer.grouped.groups)),
         ranks=message.ranks,
         reduction=enum_value(Reduction, "reduction", message.reduction or Reduction.MEAN),
         non_finite=enum_value(NonFinite, "non_finite", message.non_finite or NonFinite.REJECT),

@@ -12,7 +12,7 @@ import math
 import re
 import unicodedata
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
@@ -33,6 +33,10 @@ BLOCKS_MAX = 262_144
 """A model; 256 GiB in blocks of 1 MiB."""
 RANKS_MAX = 64
 """A model: contributors are a 64-bit mask, and the memory of open sums grows with the ranks."""
+PARAM_GROUPS_MAX = 1024
+"""Per model. Every frame of a push carries the hyperparameters of all groups."""
+BLOCK_TENSORS_MAX = 1024
+"""Tensors per block of a model with parameter groups, which counts the updates of each tensor."""
 WEIGHT_MAX = 1 << 24
 """Of a contribution to a round: a whole number that a float32 has."""
 GRACE_MS_MAX = 24 * 3_600_000
@@ -163,6 +167,12 @@ class TensorSpec:
     name: str
     shape: tuple[int, ...]
     dtype: DType = DType.FLOAT32
+    group: int = 0
+    """The index of its parameter group, if the model has any."""
+    buffer: bool = False
+    """A buffer is not trained: a push replaces its values."""
+    aliases: tuple[str, ...] = ()
+    """Further names of a tied tensor, under which exported weights also contain it."""
 
     @property
     def elements(self) -> int:
@@ -200,6 +210,9 @@ class ModelSpec:
     """Where ranks come and go: with fewer no step is made."""
     grace_ms: int = 0
     """Of rounds: how long one waits for the others once so many are ready."""
+    param_groups: tuple[OptimizerSpec, ...] = ()
+    """The hyperparameters of each parameter group, which a push may override. Empty: `optimizer` updates all tensors
+    alike, and only its learning rate can change."""
 
     @property
     def parameters(self) -> int:
@@ -233,7 +246,50 @@ class ModelSpec:
         tensor_problems = list(self._tensor_problems())
         if not tensor_problems and sound_block:
             tensor_problems += self._size_problems()
-        return problems + tensor_problems
+        return problems + (tensor_problems or list(self._group_problems()))
+
+    def _group_problems(self) -> Iterator[Problem]:
+        groups = self.param_groups
+        if len(groups) > PARAM_GROUPS_MAX:
+            yield Problem("param_groups", f"at most {PARAM_GROUPS_MAX} groups", f"{len(groups)} groups")
+            return
+        if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC):
+            yield Problem("param_groups", "a model that is trained in steps", f"mode {Mode(self.mode).name}")
+        for index, group in enumerate(groups):
+            if type(group) is not type(self.optimizer):
+                yield Problem(f"param_groups[{index}]", self.optimizer.kind, group.kind)
+            for problem in group.validate():
+                yield replace(problem, field=problem.field.replace("optimizer", f"param_groups[{index}]"))
+        buffers = False
+        for position, tensor in enumerate(self.tensors):
+            where = f"tensors[{position}]"
+            if not 0 <= tensor.group < max(1, len(groups)):
+                yield Problem(f"{where}.group", f"one of {len(groups)} parameter groups", str(tensor.group))
+            if (tensor.buffer or tensor.aliases) and not groups:
+                yield Problem(f"{where}.buffer", "a model with parameter groups", "a buffer or aliases")
+            if tensor.buffer != buffers and (buffers or not position):
+                yield Problem(f"{where}.buffer", "at least one trained tensor, then the buffers", "another order")
+            buffers = tensor.buffer
+            for alias in tensor.aliases:
+                yield from name_problems(f"{where}.aliases", alias)
+        if groups and self.block_bytes >= BLOCK_BYTES_MIN and (most := self.block_tensors()) > BLOCK_TENSORS_MAX:
+            expected = f"blocks small enough to hold at most {BLOCK_TENSORS_MAX} tensors"
+            yield Problem("block_bytes", expected, f"{self.block_bytes}, with {most} tensors in one block")
+
+    def block_tensors(self) -> int:
+        """The largest number of tensors that share a block. Raises nothing."""
+        size = self.block_bytes // 4
+        most = count = filled = 0
+        buffers = False
+        for tensor in self.tensors:
+            if tensor.buffer != buffers:
+                buffers, count, filled = tensor.buffer, 0, 0
+            count, filled = count + 1, filled + tensor.elements
+            most = max(most, count)
+            if filled >= size:
+                filled %= size
+                count = int(filled > 0)
+        return most
 
     def _tensor_problems(self) -> Iterator[Problem]:
         if not 1 <= len(self.tensors) <= TENSORS_MAX:

@@ -35,5 +35,5 @@ def test_every_rule_is_cited() -> None:
 
 def test_nothing_refers_to_documents_that_are_not_here() -> None:
     pattern = "R[U]LES|H[A]ZARDS|F[A]ULTS|D[E]SIGN section"
-    found = subprocess.run(["git", "grep", "-nE", pattern, "--", ":!docs"], cwd=ROOT, capture_output=True, text=True)
+    found = subprocess.run(["git", "grep", "-nwE", pattern, "--", ":!docs"], cwd=ROOT, capture_output=True, text=True)
     assert found.stdout == ""

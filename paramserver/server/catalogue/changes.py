@@ -40,6 +40,12 @@ class Changes:
         found = self._leader.describe(model=model)
         if generation != found.generation:
             raise other_generation(found, generation)
+        if found.spec.param_groups:
+            raise Refusal(
+                Reason.CONFLICT,
+                f"model {found.spec.name!r} has parameter groups, whose hyperparameters are sent with each push",
+                hint="pass hyperparameters= to push_pull(), or change optimizer.param_groups in PyTorch",
+            )
         if not self._leader.answered(caller):
             await reconciler.until(model, lambda now: True if now.rate_under_way is None else None)
             from_step = await self._first_step(reconciler, found, from_step, field="from_step", soon=1)

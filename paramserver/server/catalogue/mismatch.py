@@ -22,6 +22,7 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
             "non_finite",
             "block_bytes",
             "log_codec",
+            "param_groups",
         )
         if (here := getattr(existing, field)) != (there := getattr(asked, field))
     ]
@@ -45,11 +46,15 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
 
 
 def _shown(value: object) -> str:
+    if isinstance(value, tuple):
+        return ", ".join(map(str, value)) or "none"
     return value.name if isinstance(value, IntEnum) else str(value)
 
 
 def _tensor(tensor: TensorSpec) -> str:
-    return f"{tensor.name!r} of shape {tensor.shape}"
+    role = " as a buffer" if tensor.buffer else f" in parameter group {tensor.group}" if tensor.group else ""
+    tied = f", tied to {', '.join(tensor.aliases)}" if tensor.aliases else ""
+    return f"{tensor.name!r} of shape {tensor.shape}{role}{tied}"
 
 
 def _counted(existing: tuple[TensorSpec, ...], asked: tuple[TensorSpec, ...]) -> tuple[str, str]:

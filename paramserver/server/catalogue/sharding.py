@@ -50,9 +50,11 @@ def add(held: dict[GroupId, int], model: Model, *, sign: int = 1) -> None:
 
 
 def shard_bytes(layout: Layout, shard: Shard) -> int:
-    """Of its weights, as fp32. The model's last block may be shorter than the others."""
-    last = shard.first_block + shard.blocks - 1
-    return (shard.blocks - 1) * layout.block_bytes(shard.first_block) + layout.block_bytes(last) if shard.blocks else 0
+    """Of its weights, as fp32."""
+    if not shard.blocks:
+        return 0
+    first, last = layout.block_slice(shard.first_block), layout.block_slice(shard.first_block + shard.blocks - 1)
+    return 4 * int(last.stop - first.start)
 
 
 def _even(spec: ModelSpec, model: ModelId, groups: tuple[GroupId, ...]) -> tuple[Shard, ...]:

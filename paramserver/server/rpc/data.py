@@ -14,14 +14,14 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TypeAlias
 
 import grpc
 import grpc.aio
 
-from paramserver.consensus.core.interface import GroupId
+from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.mailbox import Mailbox, PostLetter
 from paramserver.server.observe.load import Load, StreamLoad
 from paramserver.server.rpc.admission import Busy, Places
@@ -32,6 +32,7 @@ from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import Outbox
 from paramserver.server.rpc.pull import Puller, Wanted, checked
 from paramserver.server.rpc.pull_lanes import PullLanes, Replies
+from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.rpc.read_budget import Held, NoRoom, WritingRoom
 from paramserver.server.rpc.turns import Turns
 from paramserver.server.security.tokens import check_model
@@ -74,7 +75,9 @@ class DataService:
         load: Load | None = None,
         lanes: LaneListener | None = None,
         post: PostLetter | None = None,
+        lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
     ) -> None:
+        self._values = RankValuesService(self._leader_for, lacking)
         self._leaders = leaders
         self._groups = groups
         self._puller = puller
@@ -105,6 +108,9 @@ class DataService:
             "PushPull": calls.stream(self._push_pull),
             "Initialize": calls.stream(self._initialize),
             "Pull": calls.server_stream(pb.PullRequest, self._pull, bounded=self._check_pull_bytes),
+            "Gather": calls.unary(pb.GatherRequest, self._values.gather),
+            "PutState": calls.unary(pb.PutStateRequest, self._values.put_state),
+            "GetState": calls.unary(pb.GetStateRequest, self._values.get_state),
         }
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
@@ -141,7 +147,7 @@ class DataService:
     async def _stream(self, context: Context, hello: Hello, opened: Open) -> None:
         outbox = Outbox(self._held, self._limits)
         try:
-            stream = opened(self._leader(hello), hello, outbox)
+            stream = opened(self._leader(hello.group), hello, outbox)
         except Refusal as refusal:
             raise self._complete(refusal) from None
         load = self._load.stream(hello.group, hello.model)
@@ -228,13 +234,19 @@ class DataService:
             shard = hosted.machine.shards.get(model)
             check_model(shard.info.create.spec.name if shard is not None else None)
 
-    def _leader(self, hello: Hello) -> ShardLeader:
-        leader = self._leaders.get(hello.group)
+    def _leader(self, group: GroupId, field: str = "hello.group") -> ShardLeader:
+        leader = self._leaders.get(group)
         if leader is not None:
             return leader
-        if hello.group not in self._groups.layout or hello.group == 0:
-            raise Refusal(Reason.NOT_FOUND, f"no data group has the number {hello.group}", field="hello.group")
-        raise self._groups.elsewhere(hello.group)
+        if group not in self._groups.layout or group == 0:
+            raise Refusal(Reason.NOT_FOUND, f"no data group has the number {group}", field=field)
+        raise self._groups.elsewhere(group)
+
+    def _leader_for(self, cluster: bytes, group: GroupId, model: int) -> ShardLeader:
+        if cluster != self._cluster:
+            raise Refusal(Reason.WRONG_CLUSTER, "the request is for another cluster", field="cluster")
+        self._check_model(group, model)
+        return self._leader(group, "group")
 
     async def _read(self, context: Context, stream: Stream, outbox: Outbox, load: StreamLoad) -> None:
         try:

@@ -45,7 +45,7 @@ class Outbox:
         self._taken = 0
 
     def reply(self, frame: BlockFrame) -> None:
-        if frame.status is not BlockStatus.STREAM_OPEN:
+        if frame.status not in (BlockStatus.STREAM_OPEN, BlockStatus.SUMMED):
             self.unanswered -= 1
         counted = len(frame.payload) > 0 and self._hold(frame)
         if len(frame.payload) and not counted and self._replies:

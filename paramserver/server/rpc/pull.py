@@ -114,6 +114,7 @@ class Puller:
                     term=replica.term,
                     age_ms=age_ms,
                     scalars=value.scalars,
+                    records=value.records,
                     payload=b"" if encoded is None else encoded.payload,
                 )
 

@@ -56,6 +56,9 @@ ALLOWED = {
         "Catalogue/ReleasePin",
         "Data/PushPull",
         "Data/Initialize",
+        "Data/Gather",
+        "Data/PutState",
+        "Data/GetState",
     ),
     Role.ADMIN: ("Catalogue/DeleteModel", "Admin/Reshape", "Admin/Tokens", "Admin/Backup", "Admin/Restore"),
 }

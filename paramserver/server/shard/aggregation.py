@@ -12,20 +12,23 @@ and apply decides which counts. Must not know: leadership (`leader.py` drops and
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import field, replace
 from typing import TYPE_CHECKING
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
-from paramserver.server.shard.encodings import EncodedBlock, Encodings
-from paramserver.server.shard.open_sum import Complete, OpenSum, SumFailure
+from paramserver.server.shard.encodings import EncodedBlock
+from paramserver.server.shard.open_sum import Complete, OpenSum, SumFailure, Summed
+from paramserver.server.shard.releases import Releases
 from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, Updated
-from paramserver.server.shard.state import Shard, ShardInfo
+from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.streams import PushStream, StreamState
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
-from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.wire.gradient_codecs import check_size
+from paramserver.wire.plan import decode_plan, disagreement
 
 if TYPE_CHECKING:
     from paramserver.server.shard.leader import ShardLeader
@@ -44,7 +47,14 @@ class Round:
     step: int
     view: int
     sum: OpenSum
+    plan: bytes = b""
+    clips: bool = False
     contributors: int = 0
+    checksums: set[int] = field(default_factory=set)
+    holders: int = 0
+    """The ranks that must release the sum before it is proposed, as a bit mask (S15 held-sums)."""
+    summed: Summed | None = None
+    """The complete sum, while it waits for them. It counts as proposed, so the window moves past it."""
     proposed: bool = False
     alive: bool = True
     complete: Complete | None = None
@@ -72,6 +82,9 @@ class GradientAggregator:
         self._retry: list[tuple[Round, Complete]] = []
         self._held: list[Round] = []
         """Rounds whose command apply refused because of a hold."""
+        self._releases = Releases()
+        self.resumed: dict[int, int] = {}
+        """For each restarted rank that has pushed its first step: that step."""
         self.streams: dict[int, PushStream] = {}
         """The newest stream of each rank."""
         self.resync()
@@ -88,11 +101,15 @@ class GradientAggregator:
         not yet applied."""
         for round_ in self._rounds:
             if round_ is not None:
-                if not round_.proposed:
+                if not round_.proposed or round_.summed is not None:
                     self._leader.count("sums_dropped")
                 self._kill(round_)
         self._retry.clear()
         self._held.clear()
+        self._releases.clear()
+        self._rewind()
+
+    def _rewind(self) -> None:
         self._lowest = min(version * self._blocks + index for index, version in enumerate(self._versions))
         self._advance()
 
@@ -108,7 +125,7 @@ class GradientAggregator:
         self._want()
         lowest = min(self._versions)
         hello = self._frame(self.info.create.first_block, lowest, lowest, BlockStatus.STREAM_OPEN)
-        self._leader.effects.post(stream.sink.reply, hello)
+        self._leader.effects.post(stream.sink.reply, replace(hello, holds=True))
         self.try_held(stream)
 
     def leave(self, stream: PushStream) -> None:
@@ -123,9 +140,12 @@ class GradientAggregator:
         if self.streams:
             return
         for round_ in self._rounds:
-            if round_ is not None and not round_.proposed and round_.contributors != self._all_ranks:
+            if round_ is None or round_.complete is not None:
+                continue
+            if round_.contributors != self._all_ranks or self._releases.awaited(round_.step, round_.holders):
                 self._leader.count("sums_dropped")
                 self._kill(round_)
+        self._rewind()
 
     def _want(self) -> None:
         """Tell apply in which codecs the open streams want their weights."""
@@ -144,6 +164,8 @@ class GradientAggregator:
                 self._confirm_leadership(stream, frame)
                 return
             self._leader.count(f"pushes_refused_{refusal.reason.value.lower()}")
+            if refusal.reason is Reason.CONFLICT:
+                self.end_all(refusal)  # the ranks disagree, so none of them can finish the step
             self._leader.end(stream, refusal)
             return
         if settled:
@@ -174,6 +196,8 @@ class GradientAggregator:
     def _judge(self, stream: PushStream, frame: PushFrame) -> bool:
         """True: the frame was taken or answered. False: it has to wait. Raises `Refusal`."""
         index = self._checked(frame)
+        if frame.kind is PushKind.RELEASE:
+            return self._release(stream, frame)
         version, step = self._versions[index], frame.step
         wants = frame.want_weights or stream.hello.want_weights
         if step < version:
@@ -192,6 +216,10 @@ class GradientAggregator:
             if round_ is not None and (round_.proposed or round_.contributors >> stream.rank & 1):
                 self._leader.count("pushes_repeated")
                 round_.waiting[stream] = wants
+                self._report_sum(round_, [stream])
+            elif round_ is not None and round_.contributors and round_.plan != frame.plan:
+                other = round_.contributors.bit_length() - 1
+                raise disagreement(self.info.create.spec, step, {other: round_.plan, stream.rank: frame.plan})
             elif (skipped := self._first_skipped(stream, step, index)) is not None:
                 raise self._out_of_order(frame, skipped)
             elif not self._takes(step, index) or not self._has_window_space(step, index):
@@ -199,6 +227,23 @@ class GradientAggregator:
             else:
                 self._take(stream, frame, index, wants)
         stream.position = (step, index)
+        if frame.block == 0 and step == stream.hello.resumed_step:
+            self.resumed[stream.rank] = step
+            self._leader.values_changed()
+        return True
+
+    def _release(self, stream: PushStream, frame: PushFrame) -> bool:
+        """Record that the rank has released the step, and propose the sums that waited only for that."""
+        if not self._leader.takes:
+            return False
+        # A norm of another view was computed from other sums. The rank sends a new one when it has seen this view's.
+        if frame.view in (0, self.info.view.number):
+            self._releases.add(stream.rank, frame.step, frame.norm)
+            for round_ in self._rounds:
+                if round_ is not None:
+                    self._propose_if_released(round_)
+        answer = self._frame(frame.block, frame.step, frame.step, BlockStatus.RELEASED)
+        self._leader.effects.post(stream.sink.reply, answer)
         return True
 
     def _checked(self, frame: PushFrame) -> int:
@@ -213,6 +258,9 @@ class GradientAggregator:
             raise invalid("block", expected, frame.block, reason=Reason.NOT_FOUND)
         if frame.kind is PushKind.INITIAL:
             raise invalid("kind", "GRADIENT, SKIP_STEP or EMPTY", "INITIAL")
+        decode_plan(frame.plan, info.create.spec)
+        if frame.absent >> len(info.layout.tensors_in(frame.block)):
+            raise invalid("absent", "one bit per tensor of the block", f"{frame.absent.bit_length()} bits")
         if frame.kind is PushKind.GRADIENT:
             check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
         elif len(frame.payload):
@@ -261,13 +309,18 @@ class GradientAggregator:
 
     def _take(self, stream: PushStream, frame: PushFrame, index: int, wants: bool) -> None:
         round_ = self._rounds[index]
-        if round_ is None:
+        if round_ is None or round_.plan != frame.plan:  # a round with another plan has no contributor left
             info = self.info
-            round_ = Round(index, frame.step, info.view.number, OpenSum(info, frame.block, frame.step))
+            clips = decode_plan(frame.plan, info.create.spec).max_grad_norm is not None
+            open_sum = OpenSum(info, frame.block, frame.step, frame.plan, clips=clips)
+            round_ = Round(index, frame.step, info.view.number, open_sum, frame.plan, clips)
             self._rounds[index] = round_
         open_round, rank = round_, stream.rank
         first = not open_round.contributors
         open_round.contributors |= 1 << rank
+        open_round.checksums.add(frame.crc)
+        if frame.hold or open_round.clips:
+            open_round.holders |= 1 << rank
         if frame.block == 0:
             last = open_round.contributors == self._all_ranks
             self._leader.spectator.contributed(self.info.create.model, rank, first=first, last=last)
@@ -283,18 +336,36 @@ class GradientAggregator:
 
     # --- sums and proposals ------------------------------------------------------------------------------------------
 
-    def _handle_sum(self, round_: Round, outcome: Complete | SumFailure | None) -> None:
+    def _handle_sum(self, round_: Round, outcome: Summed | SumFailure | None) -> None:
         """The sum thread has added a contribution."""
         if round_.alive and outcome is not None:
-            if isinstance(outcome, Complete):
-                round_.proposed, round_.complete = True, outcome
+            if isinstance(outcome, Summed):
+                round_.proposed, round_.summed = True, outcome
                 self._free_window_space(round_, round_.held_bytes)
-                self._propose(round_, outcome)
+                self._report_sum(round_, round_.waiting)
+                self._propose_if_released(round_)
                 self._advance()
                 self.try_all_held()
             else:
                 self._handle_failure(round_, outcome)
         self._leader.effects.flush()
+
+    def _report_sum(self, round_: Round, streams: Iterable[PushStream]) -> None:
+        """Send the norm of a held sum to the ranks, which add up those of all blocks (S16 one-norm)."""
+        if round_.summed is None or not round_.clips:
+            return
+        block = self.info.create.first_block + round_.index
+        frame = self._frame(block, round_.step, round_.step, BlockStatus.SUMMED, norm=round_.summed.norm)
+        for stream in streams:
+            if stream.state is StreamState.OPEN:
+                self._leader.effects.post(stream.sink.reply, frame)
+
+    def _propose_if_released(self, round_: Round) -> None:
+        if round_.summed is None or self._releases.awaited(round_.step, round_.holders):
+            return
+        norm = self._releases.norm(round_.holders) if round_.clips else NO_NORM
+        round_.complete, round_.summed = round_.summed.complete(norm), None
+        self._propose(round_, round_.complete)
 
     def _handle_failure(self, round_: Round, outcome: SumFailure) -> None:
         """End the stream of the rank at fault, or all streams if the sum overflowed. They may send the block again."""
@@ -376,7 +447,7 @@ class GradientAggregator:
             return
         self._kill(round_)
         if isinstance(result, Updated) and result.step == round_.step:
-            self._reply(round_.waiting, index, round_.step, result)
+            self._reply(round_, result)
             return
         for stream, wants in round_.waiting.items():
             self._reply_behind(stream, index, round_.step, wants)
@@ -434,13 +505,14 @@ class GradientAggregator:
 
     # --- answers -----------------------------------------------------------------------------------------------------
 
-    def _reply(self, waiting: dict[PushStream, bool], index: int, step: int, result: Updated) -> None:
+    def _reply(self, round_: Round, result: Updated) -> None:
         """Answer all streams that want the same codec with one frame, so that it is encoded once."""
         alike: dict[Codec | None, list[PushStream]] = {}
-        for stream, wants in waiting.items():
+        identical = len(round_.checksums) == 1 < round_.contributors.bit_count()
+        for stream, wants in round_.waiting.items():
             alike.setdefault(stream.hello.weights_codec if wants else None, []).append(stream)
         for codec, streams in alike.items():
-            self._answer(streams, codec, index, step, result.version, BlockStatus.APPLIED, result.encodings)
+            self._answer(streams, codec, round_.index, round_.step, BlockStatus.APPLIED, result, identical)
 
     def _reply_behind(self, stream: PushStream, index: int, step: int, wants: bool) -> None:
         """The step is already applied: answer with the block's present version and weights."""
@@ -448,7 +520,7 @@ class GradientAggregator:
             return
         now = self.shard.published[index]
         codec = stream.hello.weights_codec if wants else None
-        self._answer([stream], codec, index, step, now.version, BlockStatus.DUPLICATE, now.encodings)
+        self._answer([stream], codec, index, step, BlockStatus.DUPLICATE, now)
 
     def _answer(
         self,
@@ -456,16 +528,17 @@ class GradientAggregator:
         codec: Codec | None,
         index: int,
         step: int,
-        version: int,
         status: BlockStatus,
-        encodings: Encodings | None,
+        state: Updated | Published,
+        identical: bool = False,
     ) -> None:
         """Answer with the weights in `codec`, or without weights if it is None. Where apply has not encoded them, the
         sum thread does."""
-        block = self.info.create.first_block + index
+        block, encodings = self.info.create.first_block + index, state.encodings
+        codec = None if codec is None else self.info.codec_of(block, codec)
 
         def reply(encoded: EncodedBlock | None) -> None:
-            frame = self._frame(block, step, version, status, encoded)
+            frame = self._frame(block, step, state.version, status, encoded, state.norm, identical)
             for stream in streams:
                 if stream.state is StreamState.OPEN:
                     self._leader.effects.post(stream.sink.reply, frame)
@@ -482,7 +555,14 @@ class GradientAggregator:
             self._leader.effects.post(self._leader.run, SUM_THREAD, lambda: encodings.make(wanted), made)
 
     def _frame(
-        self, block: int, step: int, version: int, status: BlockStatus, encoded: EncodedBlock | None = None
+        self,
+        block: int,
+        step: int,
+        version: int,
+        status: BlockStatus,
+        encoded: EncodedBlock | None = None,
+        norm: float = NO_NORM,
+        identical: bool = False,
     ) -> BlockFrame:
         return BlockFrame(
             block=block,
@@ -493,6 +573,8 @@ class GradientAggregator:
             crc=0 if encoded is None else encoded.crc,
             view=self.info.view.number,
             term=self._leader.term,
+            norm=norm,
+            identical=identical,
             payload=b"" if encoded is None else encoded.payload,
         )
 

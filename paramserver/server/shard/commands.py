@@ -11,6 +11,10 @@ in the model's codec for the log, initial values are always fp32:
 A model that is loaded from a checkpoint gets its values as kind 3: as initial values, with u32 part (0 weights, n the
 optimizer's n-th array) at 68, u32 count of the block's numbers at 72, f64 numbers from 80 on.
 
+For a model with parameter groups, an update is kind 4: as kind 1, with f64 norm at 68, u32 bytes of the plan at 76 and
+u32 bytes of the mask of absent tensors at 80. Plan and mask follow the values. Its loaded values are kind 3; where
+there are more than six numbers, all of them follow the values instead.
+
 All others are two bytes and a `ShardCommand` of the .proto. Invariant: `decode(encode(c)) == c`; decoding checks every
 range before anything is used and raises only `CommandError`. Must not know: state, leaders, streams.
 """
@@ -28,22 +32,39 @@ from google.protobuf.message import DecodeError
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.messages import fill, read
 from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.rank_values import AddGathered, PutState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import codecs
 from paramserver.wire.codecs import Codec, Encoded, Values
 from paramserver.wire.errors import Refusal
-from paramserver.wire.frames import SCALARS_MAX, STEP_MAX, PushKind
+from paramserver.wire.frames import NO_NORM, SCALARS_MAX, STEP_MAX, PushKind, is_norm, mask_bytes
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.protos import View, shared_spec_proto, spec_from_proto, view_from_proto, view_to_proto
 from paramserver.wire.spec import BLOCK_BYTES_MAX, ModelSpec
 
-UPDATE, INITIAL, LOADED, OTHER = 1, 2, 3, 0x10
+UPDATE, INITIAL, LOADED, GROUPED, OTHER = 1, 2, 3, 4, 0x10
 FORMAT = 1
 HEADER_BYTES = 128
 _HEADER = struct.Struct("<BBBBIQIIQQQQIIf60x")
 _RATE_GIVEN = 1
 _PART = struct.Struct("<II")
 _PART_AT, _SCALARS_AT = 68, 80
+_HEADER_SCALARS = 6
+_GROUPED = struct.Struct("<dII")
+
+
+@dataclass(frozen=True, slots=True)
+class Grouped:
+    """What an update of a model with parameter groups adds. `plan`: an encoded `wire.plan.Plan`. `absent`: bit n is set
+    if no rank had a value for the block's n-th tensor. `norm`: of the whole mean gradient, SKIPPED or NO_NORM."""
+
+    plan: bytes = b""
+    absent: int = 0
+    norm: float = NO_NORM
+
+    @property
+    def trailer(self) -> bytes:
+        return self.plan + mask_bytes(self.absent)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +85,7 @@ class UpdateBlock:
     codec: Codec = Codec.FP32
     learning_rate: float | None = None
     values: Values | None = None
+    grouped: Grouped | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,7 +194,18 @@ class UnpinShard:
     number: int
 
 
-Small: TypeAlias = CreateShard | OpenShard | SetView | HoldShard | SetRate | PinShard | UnpinShard | DeleteShard
+Small: TypeAlias = (
+    CreateShard
+    | OpenShard
+    | SetView
+    | HoldShard
+    | SetRate
+    | PinShard
+    | UnpinShard
+    | DeleteShard
+    | AddGathered
+    | PutState
+)
 Command: TypeAlias = UpdateBlock | InitialBlock | Small
 Buffer: TypeAlias = npt.NDArray[np.uint8]
 
@@ -180,25 +213,34 @@ Buffer: TypeAlias = npt.NDArray[np.uint8]
 # --- commands with values -------------------------------------------------------------------------------------------
 
 
-def new_buffer(elements: int, codec: Codec = Codec.FP32) -> tuple[Buffer, Buffer]:
-    """A buffer for a command with that many values, and the view of it where their bytes go; neither is filled."""
-    buffer: Buffer = np.empty(HEADER_BYTES + codecs.payload_bytes(codec, elements), np.uint8)
-    return buffer, buffer[HEADER_BYTES:]
+def new_buffer(elements: int, codec: Codec = Codec.FP32, trailer: bytes = b"") -> tuple[Buffer, Buffer]:
+    """A buffer for a command with that many values, and the view of it where their bytes go. Only the trailer, which
+    follows the values, is filled."""
+    end = HEADER_BYTES + codecs.payload_bytes(codec, elements)
+    buffer: Buffer = np.empty(end + len(trailer), np.uint8)
+    buffer.data[end:] = trailer
+    return buffer, buffer[HEADER_BYTES:end]
+
+
+def scalars_trailer(scalars: tuple[float, ...]) -> bytes:
+    """What follows loaded values: the block's numbers, if the header has no room for them."""
+    return struct.pack(f"<{len(scalars)}d", *scalars) if len(scalars) > _HEADER_SCALARS else b""
 
 
 def encode_update(command: UpdateBlock, buffer: Buffer | None = None) -> memoryview:
     """The command's bytes. With `buffer` (of `new_buffer`, values already in it) only the header is written. The buffer
     must not be written again."""
+    grouped = command.grouped
     if buffer is None:
         size = command.elements if command.kind is PushKind.GRADIENT else 0
-        buffer, place = new_buffer(size, command.codec)
+        buffer, place = new_buffer(size, command.codec, b"" if grouped is None else grouped.trailer)
         if command.values is not None:
             codecs.encode(command.codec, codecs.floats(command.values), place)
     rate = command.learning_rate
     _HEADER.pack_into(
         buffer.data,
         0,
-        UPDATE,
+        UPDATE if grouped is None else GROUPED,
         FORMAT,
         command.kind,
         command.codec,
@@ -214,13 +256,15 @@ def encode_update(command: UpdateBlock, buffer: Buffer | None = None) -> memoryv
         command.elements,
         0.0 if rate is None else rate,
     )
+    if grouped is not None:
+        _GROUPED.pack_into(buffer.data, _PART_AT, grouped.norm, len(grouped.plan), len(mask_bytes(grouped.absent)))
     return _sealed(buffer)
 
 
 def encode_initial(command: InitialBlock, buffer: Buffer | None = None) -> memoryview:
     """As `encode_update`."""
     if buffer is None:
-        buffer, place = new_buffer(command.elements)
+        buffer, place = new_buffer(command.elements, trailer=scalars_trailer(command.scalars))
         if command.values is None:
             raise ValueError("initial values are missing")
         codecs.encode(Codec.FP32, command.values, place)
@@ -247,6 +291,7 @@ def encode_initial(command: InitialBlock, buffer: Buffer | None = None) -> memor
     )
     if command.loaded:
         _PART.pack_into(buffer.data, _PART_AT, command.part, len(command.scalars))
+    if command.loaded and len(command.scalars) <= _HEADER_SCALARS:
         struct.pack_into(f"<{len(command.scalars)}d", buffer.data, _SCALARS_AT, *command.scalars)
     return _sealed(buffer)
 
@@ -264,6 +309,8 @@ _PLAIN: dict[str, type[Any]] = {
     "set_rate": SetRate,
     "pin": PinShard,
     "unpin": UnpinShard,
+    "add_gathered": AddGathered,
+    "put_state": PutState,
 }
 """By its name in `ShardCommand`: each command whose message has its fields. The others are written out below."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
@@ -316,7 +363,7 @@ def decode(payload: bytes | memoryview) -> Command:
         raise CommandError(f"format {format_} of command kind {kind} is unknown; this server knows {FORMAT}")
     if kind == OTHER:
         return _decode_other(bytes(payload[2:]))
-    if kind not in (UPDATE, INITIAL, LOADED):
+    if kind not in (UPDATE, INITIAL, LOADED, GROUPED):
         raise CommandError(f"command kind {kind} is unknown")
     if len(payload) < HEADER_BYTES:
         raise CommandError(f"a header has {HEADER_BYTES} bytes, here are {len(payload)}")
@@ -335,10 +382,10 @@ class Target:
 
 def target_of(payload: bytes | memoryview) -> Target | None:
     """Of an update or of initial values, without decoding all of it; None for anything else."""
-    if len(payload) < HEADER_BYTES or payload[0] not in (UPDATE, INITIAL, LOADED):
+    if len(payload) < HEADER_BYTES or payload[0] not in (UPDATE, INITIAL, LOADED, GROUPED):
         return None
     _, _, what, _, _, model, _, block, *_ = _HEADER.unpack_from(payload)
-    return Target(model, block, payload[0] != UPDATE, what == PushKind.GRADIENT)
+    return Target(model, block, payload[0] in (INITIAL, LOADED), what == PushKind.GRADIENT)
 
 
 def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | InitialBlock:
@@ -347,11 +394,11 @@ def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | Init
     )
     if codec not in tuple(Codec) or elements * FLOAT.itemsize > BLOCK_BYTES_MAX:
         raise CommandError(f"codec {codec} with {elements} elements")
-    if kind != UPDATE:
+    if kind in (INITIAL, LOADED):
+        part, scalars, payload = _part(payload) if kind == LOADED else (0, (), payload)
         values = _values(payload, elements, codec)
         if isinstance(values, Encoded):
             raise CommandError(f"initial values in codec {codec}; they are FP32 always")
-        part, scalars = _part(payload) if kind == LOADED else (0, ())
         return InitialBlock(
             model=model,
             generation=generation,
@@ -368,7 +415,9 @@ def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | Init
     given = bool(flags & _RATE_GIVEN)
     if given:
         _rate(rate)
+    grouped, payload = _grouped(payload) if kind == GROUPED else (None, payload)
     return UpdateBlock(
+        grouped=grouped,
         model=model,
         generation=generation,
         view=view,
@@ -384,14 +433,30 @@ def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | Init
     )
 
 
-def _part(payload: bytes | memoryview) -> tuple[int, tuple[float, ...]]:
+def _without_trailer(payload: bytes | memoryview, size: int) -> tuple[memoryview, bytes]:
+    end = len(payload) - size
+    if end < HEADER_BYTES:
+        raise CommandError(f"a trailer of {size} bytes in a command of {len(payload)}")
+    return memoryview(payload)[:end], bytes(payload[end:])
+
+
+def _grouped(payload: bytes | memoryview) -> tuple[Grouped, bytes | memoryview]:
+    norm, plan_bytes, absent_bytes = _GROUPED.unpack_from(payload, _PART_AT)
+    if not is_norm(norm):
+        raise CommandError(f"norm {norm}")
+    rest, trailer = _without_trailer(payload, plan_bytes + absent_bytes)
+    return Grouped(trailer[:plan_bytes], int.from_bytes(trailer[plan_bytes:], "little"), norm), rest
+
+
+def _part(payload: bytes | memoryview) -> tuple[int, tuple[float, ...], bytes | memoryview]:
     part, count = _PART.unpack_from(payload, _PART_AT)
     if count > SCALARS_MAX:
         raise CommandError(f"{count} numbers of a block, at most {SCALARS_MAX}")
-    scalars = struct.unpack_from(f"<{count}d", payload, _SCALARS_AT)
+    rest, trailer = _without_trailer(payload, 8 * count if count > _HEADER_SCALARS else 0)
+    scalars = struct.unpack_from(f"<{count}d", trailer or payload[_SCALARS_AT:HEADER_BYTES])
     if not all(map(math.isfinite, scalars)):
         raise CommandError(f"numbers of a block: {scalars}")
-    return part, scalars
+    return part, scalars, rest
 
 
 def _values(payload: bytes | memoryview, elements: int, codec: int) -> Values | None:

@@ -12,7 +12,7 @@ import numpy as np
 
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
 from paramserver.server.shard.aggregation import SUM_THREAD
-from paramserver.server.shard.commands import InitialBlock, encode_initial, new_buffer
+from paramserver.server.shard.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
 from paramserver.server.shard.open_sum import Complete
 from paramserver.server.shard.results import Rejected, RejectReason, Stored
 from paramserver.server.shard.state import Shard, ShardInfo
@@ -22,7 +22,6 @@ from paramserver.wire.codecs import check_size, decode
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.wire.layout import FLOAT
-from paramserver.wire.spec import NonFinite
 
 if TYPE_CHECKING:
     from paramserver.server.shard.leader import ShardLeader
@@ -81,7 +80,8 @@ class Initialization:
             last = info.create.first_block + info.create.blocks - 1
             expected = f"{info.create.first_block} to {last} in this group"
             raise invalid("block", expected, frame.block, reason=Reason.NOT_FOUND)
-        if problem := self._shard.part_problem(frame.part, frame.scalars, loaded=info.create.loaded is not None):
+        loaded = info.create.loaded is not None
+        if problem := self._shard.part_problem(frame.block, frame.part, frame.scalars, loaded=loaded):
             slots = self._shard.slots
             expected = f"0 to {slots}, with the optimizer's numbers beside part 0" if info.create.loaded else "0"
             raise invalid("part", expected, problem)
@@ -161,9 +161,9 @@ def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> Complete | Refusal
             received=f"{frame.crc:#010x}",
         )
     elements = info.layout.block_elements(frame.block)
-    buffer, content = new_buffer(elements)
+    buffer, content = new_buffer(elements, trailer=scalars_trailer(frame.scalars))
     values = decode(frame.codec, frame.payload, elements, content.view(FLOAT))
-    if info.create.spec.non_finite is not NonFinite.ALLOW and not np.isfinite(values).all():
+    if info.must_be_finite(frame.block) and not np.isfinite(values).all():
         first = int(np.argmin(np.isfinite(values)))
         tensor, place = info.layout.tensor_at(info.layout.block_slice(frame.block).start + first)
         received = f"{values[first]} in tensor {tensor!r} element {place}"

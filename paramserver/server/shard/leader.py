@@ -85,6 +85,8 @@ class ShardLeader:
         self._aggregators: dict[int, GradientAggregator] = {}
         self._parked: dict[PushStream, None] = {}
         self._initial: dict[InitialStream, Initialization] = {}
+        self.value_waiters: dict[Callable[[], None], None] = {}
+        """Called when a gather may have become complete, or leadership has changed."""
         self.reads = Reads(machine, self.options)
         self._divergence = DivergenceMonitor(self, machine, replica, threads)
         self._resync()
@@ -152,11 +154,27 @@ class ShardLeader:
     def encoded(self, value: Value, codec: Codec, done: Callable[[EncodedBlock], None]) -> None:
         """Call `done` with the value in that codec: at once if it is encoded already, otherwise when a worker thread
         has done it."""
+        codec = Codec.FP32 if value.exact else codec
         encoded = value.encodings.ready(codec)
         if encoded is not None:
             done(encoded)
         else:
             self._threads.run(SUM_THREAD, lambda: value.encodings.make(codec), done)
+
+    def serving(self, model: int, generation: int) -> GradientAggregator:
+        """The aggregator of a model, if this replica leads and may write. Raises `Refusal`."""
+        self._check_sound()
+        if not self._may_judge():
+            self._expect_leadership()
+            raise Refusal(Reason.NOT_READY, "a new leader is catching up", retry_after_ms=20)
+        aggregator = self._aggregators.get(model)
+        if aggregator is None or aggregator.info.create.generation != generation:
+            raise unknown_model(self.group, model, generation)
+        return aggregator
+
+    def values_changed(self) -> None:
+        for wake in self.value_waiters:
+            self.effects.post(wake)
 
     # --- for streams -------------------------------------------------------------------------------------------------
 
@@ -466,6 +484,7 @@ class ShardLeader:
 
     def _handle_answer(self, answer: Answer) -> None:
         """A shard was created, opened or deleted, or has another view or steps."""
+        self.values_changed()
         if not answer.changed:
             return
         aggregator, shard = self._aggregators.get(answer.model), self._machine.shards.get(answer.model)
@@ -494,6 +513,7 @@ class ShardLeader:
             self.effects.post(wake)
 
     def _end_all(self, refusal: Refusal) -> None:
+        self.values_changed()
         for aggregator in self._aggregators.values():
             aggregator.end_all(refusal)
         for stream in (*self._parked, *self._initial):

@@ -36,11 +36,14 @@ from paramserver.server.shard.commands import (
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.rank_values import AddGathered, PutState, ValuesRejected
 from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Result, Stored, Updated
 from paramserver.server.shard.state import Shard, new_shard
 from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Hold, Pin, RateFrom
+from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import PushKind
-from paramserver.wire.spec import Mode, NonFinite
+from paramserver.wire.plan import decode_plan
+from paramserver.wire.spec import Mode, ModelSpec
 
 
 class StepOrder(Enum):
@@ -88,6 +91,8 @@ class ShardMachine:
                     return self._unpin(command)
                 case DeleteShard():
                     return self._delete(command)
+                case AddGathered() | PutState():
+                    return self._store(command)
 
     def snapshot(self) -> Iterator[Payload]:
         """The chunks refer to the state's own buffers. Weights are immutable; slots are borrowed, so the next update
@@ -146,14 +151,16 @@ class ShardMachine:
             return _rejected(command, RejectReason.VIEW, version)
         if command.contributors != info.contributors or command.count != info.count or not info.enough:
             return _rejected(command, RejectReason.CONTRIBUTORS, version)
-        if command.elements != found.elements(index) or command.codec is not info.create.spec.log_codec:
+        spec = info.create.spec
+        codec = info.codec_of(command.block, spec.log_codec)
+        if command.elements != found.elements(index) or command.codec is not codec or not _fits(command, spec):
             return _rejected(command, RejectReason.MALFORMED, version)
         if info.steps.holds(command.step):
             return _rejected(command, RejectReason.HELD, version)
         if command.kind is PushKind.GRADIENT:
             now = found.update(index, command)
         else:
-            now = found.pass_over(index)
+            now = found.pass_over(index, None if command.grouped is None else command.grouped.norm)
         if now.encodings is None:
             raise InvariantViolated("an updated block has no weights")
         return Updated(
@@ -165,6 +172,7 @@ class ShardMachine:
             digest=now.digests[-1][1],
             contributors=command.contributors,
             encodings=now.encodings,
+            norm=now.norm,
         )
 
     def _step_order(self, version: int, step: int) -> StepOrder:
@@ -226,7 +234,7 @@ class ShardMachine:
                 reason=reason or RejectReason.MALFORMED, message=message, model=command.model, block=command.block
             )
         values = command.values
-        if found.info.create.spec.non_finite is not NonFinite.ALLOW and not np.isfinite(values).all():
+        if found.info.must_be_finite(command.block) and not np.isfinite(values).all():
             return Rejected(
                 reason=RejectReason.MALFORMED,
                 message="initial values are not finite",
@@ -244,7 +252,7 @@ class ShardMachine:
         """No initial values after the model was opened, and none of an older epoch (M3 initial-values-once)."""
         if shard.info.is_open:
             return RejectReason.ALREADY_OPEN
-        if shard.part_problem(command.part, command.scalars, loaded=command.loaded):
+        if shard.part_problem(command.block, command.part, command.scalars, loaded=command.loaded):
             return RejectReason.MALFORMED
         return RejectReason.EPOCH if command.epoch < shard.private[index].initial_epoch else None
 
@@ -380,6 +388,27 @@ class ShardMachine:
         found.set_steps(replace(steps, pin=None if over else steps.pin, pins_ended=command.number))
         return self._answer(found, ok=True, changed=True, steps=True)
 
+    # --- values of ranks ---------------------------------------------------------------------------------------------
+
+    def _store(self, command: AddGathered | PutState) -> Answer:
+        found = self._find(command.model, command.generation)
+        if isinstance(found, RejectReason):
+            return Answer(model=command.model, ok=False, reason=found, message="value of a rank")
+        info = found.info
+        if info.index_of(0) is None or command.rank >= info.create.spec.ranks:
+            return self._answer(found, ok=False, reason=RejectReason.NOT_HERE, message="no such rank in this group")
+        loading = not info.is_open and info.create.loaded is not None and isinstance(command, PutState)
+        if not loading and not 0 < command.lease_epoch == info.view.lease_epochs[command.rank]:
+            return self._answer(found, ok=False, reason=RejectReason.VIEW, message="the rank has another lease")
+        try:
+            if isinstance(command, AddGathered):
+                found.values = found.values.with_gathered(command, info.contributors, found.published[0].version)
+            else:
+                found.values = found.values.with_state(command, info.steps.pin)
+        except ValuesRejected as error:
+            return self._answer(found, ok=False, reason=RejectReason.TOO_MANY, message=str(error))
+        return Answer(model=command.model, ok=True)
+
     def _find(self, model: int, generation: int) -> Shard | RejectReason:
         shard = self.shards.get(model)
         if shard is None:
@@ -408,6 +437,17 @@ class ShardMachine:
             steps=steps,
             ahead=shard.ahead() if shard.info.create.spec.mode is Mode.ROUNDS else (),
         )
+
+
+def _fits(command: UpdateBlock, spec: ModelSpec) -> bool:
+    """Whether the update has a valid plan exactly if the model has parameter groups."""
+    if command.grouped is None or not spec.param_groups:
+        return command.grouped is None and not spec.param_groups
+    try:
+        decode_plan(command.grouped.plan, spec)
+    except Refusal:
+        return False
+    return True
 
 
 def _rejected(command: UpdateBlock, reason: RejectReason, version: int = 0) -> Rejected:

@@ -1,20 +1,22 @@
 """The open sum of one (block, step), as the sum thread works on it.
 
 Owns the tree sum, and builds the command from it. Only that thread uses it, except for `abandoned`, which the host sets
-once. Invariants: sums are fp32, whatever codec contributions arrive in. The last addition writes straight into the
-command's buffer, so no value is copied between the sum and the log; if the model's log has another codec, the sum is
-encoded into the buffer, once for all replicas. The command's CRC is made here, once. Must not know: streams, windows,
-leadership.
+once, and the finished `Summed`. Invariants: sums are fp32, whatever codec contributions arrive in. The last addition
+writes straight into the command's buffer, so no value is copied between the sum and the log; if the model's log has
+another codec, the sum is encoded into the buffer, once for all replicas. The command's CRC is made here, once. Must not
+know: streams, windows, leadership.
 """
 
 from __future__ import annotations
 
+import math
 import threading
+from dataclasses import replace
 
 import numpy as np
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.server.shard.commands import HEADER_BYTES, Buffer, UpdateBlock, encode_update, new_buffer
+from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock, encode_update, new_buffer
 from paramserver.server.shard.state import ShardInfo
 from paramserver.wire.checksum import crc32c, joined_crc32c
 from paramserver.wire.codecs import (
@@ -28,10 +30,10 @@ from paramserver.wire.codecs import (
     floats,
 )
 from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import PushFrame, PushKind
+from paramserver.wire.frames import NO_NORM, SKIPPED, PushFrame, PushKind
 from paramserver.wire.gradient_codecs import received
 from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.spec import NonFinite
+from paramserver.wire.norms import norm_of
 from paramserver.wire.tree import TreeSum, weighted
 
 
@@ -41,6 +43,33 @@ class Complete:
 
     payload: memoryview
     crc: int
+
+
+@dataclass(frozen=True, slots=True)
+class Summed:
+    """Every rank's contribution is in, and the command lacks only its header. `body_crc`: of the buffer after the
+    header. `norm`: of the block's mean gradient if the step is clipped, or SKIPPED."""
+
+    command: UpdateBlock
+    buffer: Buffer | None
+    body_crc: int
+    norm: float
+    holds_buffers: bool
+
+    def complete(self, norm: float = NO_NORM) -> Complete:
+        """The command, with the norm of the whole gradient. Call it once; it reads no values."""
+        command, buffer = self.command, self.buffer
+        if command.grouped is not None:
+            if command.kind is PushKind.SKIP and norm == NO_NORM:
+                norm = SKIPPED
+            command = replace(command, grouped=replace(command.grouped, norm=norm))
+        if norm == SKIPPED and not self.holds_buffers:
+            command, buffer = replace(command, kind=PushKind.SKIP), None
+        payload = encode_update(command, buffer)
+        if buffer is None:
+            return Complete(payload, crc32c(payload))
+        header_crc = crc32c(payload[:HEADER_BYTES])
+        return Complete(payload, joined_crc32c(header_crc, self.body_crc, len(payload) - HEADER_BYTES))
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +83,15 @@ class SumFailure:
 class OpenSum:
     """Takes one contribution from each rank of the view, in any order."""
 
-    def __init__(self, info: ShardInfo, block: int, step: int) -> None:
+    def __init__(self, info: ShardInfo, block: int, step: int, plan: bytes = b"", *, clips: bool = False) -> None:
+        """`plan`: the one that all contributions carry. `clips`: whether the norm is needed."""
         self.abandoned = False
+        self._plan = plan
+        self._clips = clips
+        self._holds_buffers = info.layout.holds_buffers(block)
+        self._absent = -1
+        """The tensors for which no rank so far had a value; -1: all."""
+        self._replacement: Values | None = None
         self._info = info
         self._block = block
         self._step = step
@@ -63,18 +99,18 @@ class OpenSum:
         """Their places in the tree, so that a sum over some ranks has the bits of a model that has only these."""
         self._ranks = len(info.members)
         self._elements = info.layout.block_elements(block)
-        self._codec = info.create.spec.log_codec
+        self._codec = info.codec_of(block, info.create.spec.log_codec)
         self._tree: TreeSum | None = TreeSum(self._ranks)
         self._arrived = 0
 
-    def take(self, rank: int, frame: PushFrame) -> Complete | SumFailure | None:
+    def take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None:
         """Add a rank's contribution. None while others are missing, or when the sum was abandoned."""
         if self.abandoned:
             return None
         with np.errstate(all="ignore"):
             return self._take(rank, frame)
 
-    def _take(self, rank: int, frame: PushFrame) -> Complete | SumFailure | None:
+    def _take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None:
         try:
             values = self._checked(rank, frame)
             if values is not None:
@@ -83,6 +119,10 @@ class OpenSum:
             return SumFailure(rank, refusal)
         self._arrived += 1
         last = self._arrived == self._ranks
+        if self._holds_buffers:
+            return self._take_buffers(rank, frame, values, last)
+        if values is not None:
+            self._absent &= frame.absent
         if frame.kind is PushKind.SKIP:
             self._tree = None  # one rank that skips makes all skip this step, so the sum so far is useless
         if self._tree is None:
@@ -90,7 +130,7 @@ class OpenSum:
         if not last:
             self._tree.add(self._leaves[rank], values)
             return None
-        buffer, place = new_buffer(self._elements, self._codec)
+        buffer, place = self._new_buffer()
         out = place.view(FLOAT) if self._codec is Codec.FP32 else _block(self._elements)
         self._tree.add(self._leaves[rank], values, out)
         if self._tree.empty:
@@ -103,7 +143,29 @@ class OpenSum:
             encode(self._codec, out, place)
         # The sum of one rank is what it sent, so its CRC is known.
         same = self._ranks == 1 and frame.codec is self._codec is Codec.FP32 and self._info.weight_of(rank) == 1
-        return self._command(PushKind.GRADIENT, buffer, frame.crc if same else None)
+        same = same and len(buffer) == HEADER_BYTES + len(place)
+        norm = norm_of(out) / self._info.divisor if self._clips else 0.0
+        return self._command(PushKind.GRADIENT, buffer, frame.crc if same else None, norm)
+
+    def _take_buffers(self, rank: int, frame: PushFrame, values: Values | None, last: bool) -> Summed | None:
+        """Buffers are not summed: the lowest rank's values count, as rank 0's do in DistributedDataParallel."""
+        if rank == self._info.members[0]:
+            self._replacement, self._absent = values, frame.absent
+        if not last:
+            return None
+        if self._replacement is None:
+            return self._command(PushKind.EMPTY)
+        buffer, place = self._new_buffer()
+        floats(self._replacement, place.view(FLOAT))
+        self._replacement = None
+        return self._command(PushKind.GRADIENT, buffer)
+
+    def _new_buffer(self) -> tuple[Buffer, Buffer]:
+        grouped = self._grouped()
+        return new_buffer(self._elements, self._codec, b"" if grouped is None else grouped.trailer)
+
+    def _grouped(self) -> Grouped | None:
+        return Grouped(self._plan, max(self._absent, 0)) if self._info.create.spec.param_groups else None
 
     def _beyond(self, total: Flat) -> bool:
         """Whether the sum must be finite, and is not, or would not be in the log's codec."""
@@ -132,7 +194,7 @@ class OpenSum:
 
     @property
     def _allowed(self) -> bool:
-        return self._info.create.spec.non_finite is NonFinite.ALLOW
+        return not self._info.must_be_finite(self._block)
 
     def _out_of_range(self, total: Flat) -> Refusal:
         first = first_beyond(self._codec, total) or 0
@@ -166,7 +228,9 @@ class OpenSum:
             rank=rank,
         )
 
-    def _command(self, kind: PushKind, buffer: Buffer | None = None, values_crc: int | None = None) -> Complete:
+    def _command(
+        self, kind: PushKind, buffer: Buffer | None = None, body_crc: int | None = None, norm: float = 0.0
+    ) -> Summed:
         info = self._info
         command = UpdateBlock(
             model=info.create.model,
@@ -179,13 +243,14 @@ class OpenSum:
             count=info.count,
             elements=self._elements,
             codec=self._codec,
+            grouped=self._grouped(),
         )
         self._tree = None
-        payload = encode_update(command, buffer)
-        if values_crc is None:
-            return Complete(payload, crc32c(payload))
-        values_bytes = len(payload) - HEADER_BYTES
-        return Complete(payload, joined_crc32c(crc32c(payload[:HEADER_BYTES]), values_crc, values_bytes))
+        if body_crc is None:
+            body_crc = 0 if buffer is None else crc32c(buffer.data[HEADER_BYTES:])
+        if kind is PushKind.SKIP or not math.isfinite(norm):
+            norm = SKIPPED
+        return Summed(command, buffer, body_crc, norm, self._holds_buffers)
 
 
 class _Scratch(threading.local):

@@ -8,6 +8,7 @@ and the caller sets deadlines. Runs on the host's thread, and reads only publish
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.encodings import Encodings
@@ -43,6 +44,10 @@ class Value:
     version: int
     encodings: Encodings
     scalars: tuple[float, ...] = ()
+    exact: bool = False
+    """The block holds buffers, and is sent as fp32 whatever codec is asked for."""
+    records: bool = False
+    """The version is pinned, and the shard keeps tracked state."""
 
     @property
     def payload(self) -> memoryview:
@@ -99,6 +104,12 @@ class Reads:
         if (want.version is None) == (want.min_version is None):
             raise invalid("want", "version or min_version", "both or none")
         shard, index = self._find(want, certain=certain)
+        found = self._read(shard, index, want, wake)
+        if isinstance(found, Value) and shard.info.layout.holds_buffers(want.block):
+            return replace(found, exact=True)
+        return found
+
+    def _read(self, shard: Shard, index: int, want: BlockRead, wake: Callable[[], None]) -> Value | Waiter:
         block = shard.published[index]
         if want.version is not None and (pinned := _pinned(shard, index, want)) is not None:
             return pinned
@@ -231,12 +242,12 @@ def _pinned(shard: Shard, index: int, want: BlockRead) -> Value | None:
     """The pinned version, if it is the wanted one; None if there is none (yet). Raises `Refusal` for a part that the
     optimizer does not have."""
     kept = shard.kept[index]
-    if want.part > shard.slots:
-        raise invalid("part", f"0 to {shard.slots} with this optimizer", want.part)
+    if want.part > shard.slots_of(index):
+        raise invalid("part", f"0 to {shard.slots_of(index)} with this optimizer", want.part)
     if kept is None or kept.version != want.version:
         return None
     if not want.part:
-        return Value(kept.version, Encodings(kept.weights, kept.crc), kept.scalars)
+        return Value(kept.version, Encodings(kept.weights, kept.crc), kept.scalars, records=bool(shard.values.records))
     array = kept.slots[want.part - 1]
     return Value(kept.version, Encodings(array, crc32c(array.data.cast("B"))), kept.scalars)
 

@@ -14,6 +14,7 @@ from paramserver.server.shard.encodings import Encodings
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs
 from paramserver.wire.codecs import Codec
+from paramserver.wire.frames import NO_NORM
 from paramserver.wire.layout import Flat
 
 
@@ -58,6 +59,7 @@ class Updated:
     contributors: int
     """As a bit mask of ranks."""
     encodings: Encodings = field(compare=False, repr=False)
+    norm: float = NO_NORM
 
     @property
     def weights(self) -> Flat:

@@ -4,9 +4,11 @@ Format 3, little-endian: magic, u32 shards, u32 length and a `ShardsDeleted`; fo
 `ShardCommand` that creates it, u32 length and a `View`, u32 length and a `ShardSteps`, u8 open, u64 epoch of opening;
 for each of its blocks a fixed head, its digests (u64 version, 16 bytes), its scalars (f64), weights, the version before
 unless it is the same buffer, slots, what is pinned of it; magic again at the end. Formats 1 and 2 are read too: they
-have no `ShardsDeleted` and a bare `CreateShard`, 1 no `ShardSteps`. Chunks may be cut anywhere on the way. Invariants:
-loading gives the same digests as were dumped, or raises; nothing of the old state is touched. Must not know: files,
-networks.
+have no `ShardsDeleted` and a bare `CreateShard`, 1 no `ShardSteps`. Format 4 is written only if a model has parameter
+groups or values of ranks, so that older servers can read every other snapshot. It adds, after each shard's blocks, a
+u32 count and that many `Gathered`, then the same for `RankRecord`, each behind its u32 length; a block's head has the
+high bits of its count of scalars. Chunks may be cut anywhere on the way. Invariants: loading gives the same digests as
+were dumped, or raises; nothing of the old state is touched. Must not know: files, networks.
 """
 
 from __future__ import annotations
@@ -23,14 +25,18 @@ from paramserver.server.shard.commands import create_from_proto, create_to_proto
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.errors import CommandError, SnapshotDamaged
+from paramserver.server.shard.rank_values import Gathered, RankValues
 from paramserver.server.shard.state import DIGESTS_KEPT, Kept, Private, Published, Shard, new_shard
 from paramserver.server.shard.step_state import Hold, Pin, RateFrom, Steps
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.checksum import DIGEST_BYTES, crc32c
 from paramserver.wire.errors import Refusal
 from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.protos import view_from_proto, view_to_proto
+from paramserver.wire.records import Record
 
+MAGIC_4 = b"PSSHARD\x04"
 MAGIC = b"PSSHARD\x03"
 MAGIC_2 = b"PSSHARD\x02"
 """Older, without loaded or deleted models."""
@@ -42,8 +48,9 @@ PART_BYTES_MAX = 64 << 20
 _COUNT = struct.Struct("<I")
 _OPEN = struct.Struct("<BQ")
 _BLOCK = struct.Struct(
-    "<QQIIBBBBBB2x"
-)  # version, initial epoch, crc, previous crc, weights?, previous?, scalars, digests, kept?, parts (0 in formats 1, 2)
+    "<QQIIBBBBBBH"
+)  # version, initial epoch, crc, previous crc, weights?, previous?, scalars, digests, kept?, parts (0 in formats 1, 2),
+# scalars >> 8
 _KEPT = struct.Struct("<QI")  # version, crc
 _DIGEST = struct.Struct(f"<Q{DIGEST_BYTES}s")
 _NONE, _OWN, _SAME = 0, 1, 2
@@ -60,11 +67,13 @@ def dump(
         (shard.info, list(zip(shard.published, shard.private, shard.kept, shard.lend(snapshot_cost), strict=True)))
         for shard in shards
     ]
+    values = [shard.values for shard in shards]
+    magic = MAGIC_4 if any(shard.extended for shard in shards) else MAGIC
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()
-        yield MAGIC + _COUNT.pack(len(captured)) + _COUNT.pack(len(gone)) + gone
-        for info, blocks in captured:
+        yield magic + _COUNT.pack(len(captured)) + _COUNT.pack(len(gone)) + gone
+        for (info, blocks), of_ranks in zip(captured, values, strict=True):
             message = create_to_proto(info.create).SerializeToString()
             view = view_to_proto(info.view).SerializeToString()
             opened = _OPEN.pack(info.is_open, info.open_epoch or 0)
@@ -77,9 +86,28 @@ def dump(
                 yield from _dump_block(seen, own, kept)
                 borrowed.give_back()
                 del seen, own, kept
-        yield MAGIC
+            if magic == MAGIC_4:
+                yield from _dump_values(of_ranks)
+        yield magic
 
     return chunks()
+
+
+def _dump_values(values: RankValues) -> Iterator[Chunk]:
+    for items in (values.gathered.values(), values.records):
+        yield _COUNT.pack(len(items))
+        for item in items:
+            data = item.to_proto().SerializeToString()
+            yield _COUNT.pack(len(data)) + data
+
+
+def _load_values(reader: _Reader) -> RankValues:
+    def parts() -> Iterator[bytes]:
+        return (reader.take(reader.count(PART_BYTES_MAX)) for _ in range(reader.count(SHARDS_MAX)))
+
+    gathered = [Gathered.from_proto(pb.Gathered.FromString(data)) for data in parts()]
+    records = tuple(Record.from_proto(pb.RankRecord.FromString(data)) for data in parts())
+    return RankValues({(one.position, one.key): one for one in gathered}, records)
 
 
 def _dump_block(seen: Published, own: Private, kept: Kept | None) -> Iterator[Chunk]:
@@ -95,10 +123,11 @@ def _dump_block(seen: Published, own: Private, kept: Kept | None) -> Iterator[Ch
         seen.previous_crc,
         has_weights,
         previous,
-        len(own.scalars),
+        len(own.scalars) & 0xFF,
         len(seen.digests),
         _NONE if kept is None else _SAME if kept.version == seen.version else _OWN,
         own.parts,
+        len(own.scalars) >> 8,
     )
     digests = b"".join(_DIGEST.pack(version, known) for version, known in seen.digests)
     yield head + digests + struct.pack(f"<{len(own.scalars)}d", *own.scalars)
@@ -119,10 +148,10 @@ def load(chunks: Iterator[memoryview]) -> tuple[list[Shard], Deleted]:
     reader = _Reader(chunks)
     try:
         magic = reader.take(len(MAGIC))
-        if magic not in (MAGIC, MAGIC_1, MAGIC_2):
+        if magic not in (MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
             raise SnapshotDamaged("not a snapshot of a data group, or of a newer format")
         count, gone = reader.count(SHARDS_MAX), pb.ShardsDeleted()
-        if magic == MAGIC:
+        if magic in (MAGIC, MAGIC_4):
             gone.ParseFromString(reader.take(reader.count(PART_BYTES_MAX)))
         shards = [_load_shard(reader, magic) for _ in range(count)]
         if reader.take(len(MAGIC)) != magic or not reader.at_end():
@@ -135,7 +164,7 @@ def load(chunks: Iterator[memoryview]) -> tuple[list[Shard], Deleted]:
 def _load_shard(reader: _Reader, magic: bytes) -> Shard:
     create_message, view_message, steps_message = pb.ShardCommand(), pb.View(), pb.ShardSteps()
     raw = reader.take(reader.count(PART_BYTES_MAX))
-    if magic == MAGIC:
+    if magic in (MAGIC, MAGIC_4):
         create_message.ParseFromString(raw)
     else:
         create_message.create.ParseFromString(raw)
@@ -157,6 +186,8 @@ def _load_shard(reader: _Reader, magic: bytes) -> Shard:
     )
     for index in range(create.blocks):
         _load_block(reader, shard, index)
+    if magic == MAGIC_4:
+        shard.values = _load_values(reader)
     return shard
 
 
@@ -180,9 +211,9 @@ def _steps_from_proto(message: pb.ShardSteps) -> Steps:
 
 
 def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
-    version, epoch, crc, previous_crc, has_weights, previous_kind, scalars, digests, kept_kind, parts = _BLOCK.unpack(
-        reader.take(_BLOCK.size)
-    )
+    head = _BLOCK.unpack(reader.take(_BLOCK.size))
+    version, epoch, crc, previous_crc, has_weights, previous_kind, scalars, digests, kept_kind, parts, high = head
+    scalars += high << 8
     if digests > DIGESTS_KEPT or has_weights > _OWN or max(previous_kind, kept_kind) > _SAME:
         raise SnapshotDamaged(f"block {index}: the head is not ours")
     known = tuple(_DIGEST.unpack(reader.take(_DIGEST.size)) for _ in range(digests))
@@ -199,9 +230,13 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
     for values, expected in ((weights, crc), (previous, previous_crc)):
         if values is not None and crc32c(values.data.cast("B")) != expected:
             raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: weights do not fit their CRC")
-    slots = tuple(reader.floats(elements, writeable=True) for _ in range(shard.slots))
+    slots = tuple(reader.floats(elements, writeable=True) for _ in range(shard.slots_of(index)))
+    if len(numbers) != len(first_scalars(shard.info.layout, shard.info.create.first_block + index)):
+        raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: {len(numbers)} scalars")
     shard.private[index] = Private(slots, numbers, epoch, parts or 1)
-    shard.published[index] = Published(version, weights, crc, previous, previous_crc, known)
+    shard.published[index] = Published(
+        version, weights, crc, previous, previous_crc, known, norm=shard.norm_in(numbers)
+    )
     if kept_kind == _SAME:
         shard.kept[index] = Kept(version, weights, crc, slots, numbers)
     elif kept_kind == _OWN:
@@ -218,7 +253,7 @@ def _load_kept(reader: _Reader, shard: Shard, index: int) -> Kept:
     weights = reader.floats(elements)
     if crc32c(weights.data.cast("B")) != crc:
         raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: pinned weights do not fit their CRC")
-    return Kept(version, weights, crc, tuple(reader.floats(elements) for _ in range(shard.slots)), scalars)
+    return Kept(version, weights, crc, tuple(reader.floats(elements) for _ in range(shard.slots_of(index))), scalars)
 
 
 class _Reader:

@@ -18,14 +18,18 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.commands import CreateShard, Loaded, Target, UpdateBlock
 from paramserver.server.shard.copy_on_write import BorrowedBlock, CopyOnWriteCost
 from paramserver.server.shard.encodings import Encodings
+from paramserver.server.shard.rank_values import NO_VALUES, RankValues
 from paramserver.server.shard.step_state import NO_STEPS, Pin, RateFrom, Steps
 from paramserver.wire.block_runs import Runs, runs_of
 from paramserver.wire.checksum import block_digest, crc32c
 from paramserver.wire.codecs import Codec
+from paramserver.wire.frames import NO_NORM
 from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.wire.optimizers import groups
 from paramserver.wire.optimizers.interface import Update
+from paramserver.wire.plan import decode_plan
 from paramserver.wire.protos import View
-from paramserver.wire.spec import Mode, Reduction
+from paramserver.wire.spec import Mode, NonFinite, Reduction
 
 DIGESTS_KEPT = 8
 """For each block."""
@@ -77,6 +81,18 @@ class ShardInfo:
         """The version of its blocks before any update."""
         return self.create.loaded.step if self.create.loaded is not None else 0
 
+    def codec_of(self, block: int, codec: Codec) -> Codec:
+        """The codec in which the block is sent or logged when `codec` is asked for. Buffers are never rounded."""
+        return Codec.FP32 if self.layout.holds_buffers(block) else codec
+
+    def must_be_finite(self, block: int) -> bool:
+        return self.create.spec.non_finite is not NonFinite.ALLOW and not self.layout.holds_buffers(block)
+
+    @property
+    def divisor(self) -> int:
+        """What a sum is divided by before the optimizer uses it."""
+        return self.count if self.create.spec.reduction is Reduction.MEAN else 1
+
     def index_of(self, block: int) -> int | None:
         """The index of a block in this shard; None when another group has it."""
         index = block - self.create.first_block
@@ -96,6 +112,8 @@ class Published:
     digests: tuple[tuple[int, bytes], ...] = ()
     encodings: Encodings | None = field(default=None, compare=False, repr=False)
     """`weights` in the codecs that were asked for; dropped with the version."""
+    norm: float = NO_NORM
+    """Of the step that made this version, for ranks that push it again. A copy of the block's first scalar."""
 
     def __post_init__(self) -> None:
         if self.encodings is None and self.weights is not None:
@@ -150,7 +168,7 @@ class Kept:
 class Shard:
     """One model's blocks in this group."""
 
-    __slots__ = ("_borrowed", "_optimizer", "info", "kept", "private", "published", "wanted")
+    __slots__ = ("_borrowed", "_optimizer", "info", "kept", "private", "published", "values", "wanted")
 
     def __init__(self, info: ShardInfo) -> None:
         self.info = info
@@ -163,6 +181,8 @@ class Shard:
         self.wanted: frozenset[Codec] = frozenset()
         """Codecs in which ranks wait for the next version, so that apply encodes it while it is in the CPU's cache. The
         host's thread replaces the set; it has no influence on the state."""
+        self.values: RankValues = NO_VALUES
+        """Replaced as a whole, so any thread may read it. Only the shard with the model's first block has any."""
         self._optimizer = info.create.spec.optimizer
 
     @property
@@ -183,22 +203,35 @@ class Shard:
         """How many fp32 arrays a block has beside its weights."""
         return len(self._optimizer.slots)
 
+    @property
+    def extended(self) -> bool:
+        """Whether only servers that support parameter groups can hold this shard."""
+        return bool(self.info.create.spec.param_groups) or self.values != NO_VALUES
+
+    def slots_of(self, index: int) -> int:
+        return 0 if self.info.layout.holds_buffers(self.info.create.first_block + index) else self.slots
+
+    def norm_in(self, scalars: tuple[float, ...]) -> float:
+        return scalars[0] if self.info.create.spec.param_groups else NO_NORM
+
     def elements(self, index: int) -> int:
         return self.info.layout.block_elements(self.info.create.first_block + index)
 
-    def part_problem(self, part: int, scalars: tuple[float, ...], *, loaded: bool) -> str:
+    def part_problem(self, block: int, part: int, scalars: tuple[float, ...], *, loaded: bool) -> str:
         """Why this shard refuses such initial values; empty when it accepts them."""
         wanted = self.info.create.loaded is not None
         if loaded is not wanted:
             return "they are of a checkpoint" if loaded else "its values come from a checkpoint"
-        numbers = len(self._optimizer.scalars) if wanted and part == 0 else 0
-        if part > (self.slots if wanted else 0) or len(scalars) != numbers:
+        numbers = len(groups.first_scalars(self.info.layout, block)) if wanted and part == 0 else 0
+        if part > (self.slots_of(block - self.info.create.first_block) if wanted else 0) or len(scalars) != numbers:
             return f"part {part} with {len(scalars)} numbers"
+        if scalars and self.info.create.spec.param_groups and not groups.are_valid(scalars):
+            return "numbers that are not a norm and counts of updates"
         return ""
 
     def whole(self, index: int, epoch: int) -> bool:
         """Whether all parts of the block's initial values have arrived under that epoch."""
-        wanted = (1 << 1 + self.slots) - 1 if self.info.create.loaded is not None else 1
+        wanted = (1 << 1 + self.slots_of(index)) - 1 if self.info.create.loaded is not None else 1
         private = self.private[index]
         return self.published[index].weights is not None and (private.initial_epoch, private.parts) == (epoch, wanted)
 
@@ -220,14 +253,16 @@ class Shard:
         weights = values.astype(FLOAT)
         weights.flags.writeable = False
         before = self.private[index]
-        slots, first_scalars = self._optimizer.first_state(weights.size)
+        slots = tuple(np.zeros(weights.size, FLOAT) for _ in range(self.slots_of(index)))
+        first_scalars = groups.first_scalars(self.info.layout, self.info.create.first_block + index)
         if before.parts and before.initial_epoch == epoch:
             self._release(index, _buffers(self.published[index]))
             self.private[index] = replace(before, scalars=scalars or first_scalars)
         else:
             self._release(index, (*_buffers(self.published[index]), *before.slots))
             self.private[index] = Private(slots, scalars or first_scalars, epoch, parts=1)
-        self.published[index] = Published(self.info.first_version, weights, crc32c(weights.data.cast("B")))
+        norm = self.norm_in(self.private[index].scalars)
+        self.published[index] = Published(self.info.first_version, weights, crc32c(weights.data.cast("B")), norm=norm)
 
     def open(self, epoch: int) -> None:
         """Take no more initial values. From here on digests are comparable between replicas."""
@@ -259,28 +294,32 @@ class Shard:
             raise ValueError("an update needs weights and values")
         out = self._fresh(block)
         slots_out = self._slots_out(index, private)
-        mean = self.info.create.spec.reduction is Reduction.MEAN
-        own = command.learning_rate
-        scalars = self._optimizer.update(
-            Update(
-                weights=block.weights,
-                gradient=command.values,
-                count=command.count if mean else 1,
-                slots=private.slots,
-                scalars=private.scalars,
-                out=out,
-                slots_out=slots_out,
-                learning_rate=self.info.steps.rate_at(command.step) if own is None else own,
-            )
+        own, grouped = command.learning_rate, command.grouped
+        update = Update(
+            weights=block.weights,
+            gradient=command.values,
+            count=self.info.divisor,
+            slots=private.slots,
+            scalars=private.scalars,
+            out=out,
+            slots_out=slots_out,
+            learning_rate=self.info.steps.rate_at(command.step) if own is None else own,
         )
+        if grouped is None:
+            scalars = self._optimizer.update(update)
+        else:
+            plan = decode_plan(grouped.plan, self.info.create.spec)
+            scalars = groups.update_block(self.info.layout, command.block, update, plan, grouped.absent, grouped.norm)
         if slots_out is not private.slots:
             self._release(index, private.slots)
         self.private[index] = Private(slots_out, scalars, private.initial_epoch, private.parts)
         return self._publish(index, out, crc32c(out.data.cast("B")))
 
-    def pass_over(self, index: int) -> Published:
-        """Raise the version and change nothing else, for a skipped or empty step."""
-        block = self.published[index]
+    def pass_over(self, index: int, norm: float | None = None) -> Published:
+        """Raise the version for a skipped or empty step. Only the step's `norm` is stored, if the model keeps it."""
+        block, private = self.published[index], self.private[index]
+        if norm is not None:
+            self.private[index] = replace(private, scalars=(norm, *private.scalars[1:]))
         if block.weights is None:
             raise ValueError("a block without weights has no next version")
         return self._publish(index, block.weights, block.crc, block.encodings)
@@ -306,8 +345,9 @@ class Shard:
         weights.flags.writeable = False
         version = before.version + 1
         known = (*before.digests[1 - DIGESTS_KEPT :], (version, self.state_digest(index, version, weights)))
-        now = Published(version, weights, crc, before.weights, before.crc, known, encodings)
-        if now.encodings is not None:
+        norm = self.norm_in(self.private[index].scalars)
+        now = Published(version, weights, crc, before.weights, before.crc, known, encodings, norm)
+        if now.encodings is not None and not self.info.layout.holds_buffers(self.info.create.first_block + index):
             for codec in self.wanted:
                 now.encodings.make(codec)
         self.published[index] = now
@@ -364,7 +404,10 @@ class Shard:
 
     def size_bytes(self) -> int:
         """Bytes of weights, previous weights and slots, as if every block had all of them, and of what is pinned."""
-        return self.weight_bytes() * (2 + self.slots) + self.kept_bytes()
+        layout, first = self.info.layout, self.info.create.first_block
+        weights = self.weight_bytes()
+        trained = min(weights, max(0, layout.trained_elements - layout.block_slice(first).start) * FLOAT.itemsize)
+        return 2 * weights + trained * self.slots + self.kept_bytes() + self.values.nbytes
 
     def kept_bytes(self) -> int:
         """Bytes of the pinned version, even if it shares buffers with the present one."""

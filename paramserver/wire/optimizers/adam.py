@@ -61,6 +61,9 @@ class Adam(OptimizerSpec):
         betas = decimal(self.beta1), decimal(self.beta2)
         return {"betas": betas, "weight_decay": decimal(self.weight_decay)}
 
+    def scalars_after(self, updates: int) -> tuple[float, ...]:
+        return _power(self.beta1, updates), _power(self.beta2, updates)
+
     def _decay(self, rate: float) -> tuple[float, float]:
         """How much of the weights is added to the gradient, and how much of them is kept before the step."""
         return self.weight_decay, 1.0
@@ -110,6 +113,17 @@ class Adam(OptimizerSpec):
         divisor = root / np.float32(math.sqrt(1.0 - power2)) + np.float32(self.epsilon)
         step = first / divisor * np.float32(rate / (1.0 - power1))
         return weights - step, ((first, second), (power1, power2))
+
+
+def _power(base: float, exponent: int) -> float:
+    """By repeated squaring, which gives the same bits on every platform, unlike `pow`."""
+    result = 1.0
+    while exponent:
+        if exponent & 1:
+            result *= base
+        base *= base
+        exponent >>= 1
+    return result
 
 
 def adam(

@@ -17,7 +17,7 @@ import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias
 
 import numpy as np
@@ -50,7 +50,7 @@ class Update:
 
     weights: Flat
     gradient: Values
-    count: int
+    count: float
     slots: tuple[Flat, ...]
     scalars: tuple[float, ...]
     out: Flat
@@ -76,7 +76,7 @@ class OptimizerSpec(ABC):
     slots: ClassVar[tuple[str, ...]] = ()
     """The fp32 arrays that it keeps beside a block's weights, by their names in checkpoints; zeros at first."""
     scalars: ClassVar[Mapping[str, float]] = {}
-    """The fp64 numbers that it keeps of each block, and what they are at first; no more than `frames.SCALARS_MAX`."""
+    """The fp64 numbers that it keeps of each block, and what they are at first; no more than six."""
     usual_rates: ClassVar[Mapping[str, float]]
     """Learning rates that suit the bundled networks (`paramserver worker`), by network."""
     known_answer: ClassVar[str]
@@ -146,6 +146,15 @@ class OptimizerSpec(ABC):
     def update(self, update: Update) -> tuple[float, ...]:
         """Write `out` and `slots_out`; returns the block's new scalars."""
 
+    def update_tensor(self, update: Update, updates: int) -> None:
+        """Update part of one tensor of a model with parameter groups, which has had `updates` updates so far. The
+        hyperparameters may differ from those of earlier updates, and act as they do in PyTorch."""
+        self.update(replace(update, scalars=self.scalars_after(updates)))
+
+    def scalars_after(self, updates: int) -> tuple[float, ...]:
+        """The scalars after so many updates with these hyperparameters. By default each one counts the updates."""
+        return (float(updates),) * len(self.scalars)
+
     @abstractmethod
     def textbook(self, weights: Flat, gradient: Flat, state: State, rate: float) -> tuple[Flat, State]:
         """What `update` must give, bit by bit, of the mean gradient: plain NumPy on whole arrays, in the order of the
@@ -196,7 +205,7 @@ def canonicalise(values: Flat) -> None:
         values[np.isnan(values)] = _NAN
 
 
-def mean(gradient: Flat, count: int, weights: Flat, weight_decay: np.float32, scratch: Flat, spare: Flat) -> Flat:
+def mean(gradient: Flat, count: float, weights: Flat, weight_decay: np.float32, scratch: Flat, spare: Flat) -> Flat:
     """gradient / count + weight_decay * weights: in `scratch` (where the gradient may be), or the gradient itself where
     nothing changes it. `spare` is overwritten."""
     if count != 1:

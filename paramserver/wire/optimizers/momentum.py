@@ -20,6 +20,7 @@ from paramserver.wire.optimizers.interface import (
     mean,
     scratch,
 )
+from paramserver.wire.optimizers.sgd import Sgd
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +69,15 @@ class Momentum(OptimizerSpec):
             canonicalise(out)
             canonicalise(velocity)
         return ()
+
+    def update_tensor(self, update: Update, updates: int) -> None:
+        if self.momentum:
+            self.update(update)
+            return
+        # As in PyTorch, a step without momentum leaves the velocity unchanged.
+        Sgd(self.learning_rate, self.weight_decay).update(update)
+        if not np.may_share_memory(update.slots_out[0], update.slots[0]):
+            np.copyto(update.slots_out[0], update.slots[0])
 
     def textbook(self, weights: Flat, gradient: Flat, state: State, rate: float) -> tuple[Flat, State]:
         momentum = np.float32(self.momentum)

@@ -1,0 +1,124 @@
+"""The calls `Gather`, `PutState` and `GetState`, at the leader of the group that holds a model's first block.
+
+Every call may be repeated without harm. A gather is answered only from applied state in which it is complete, so all
+ranks receive the same values.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.consensus.runtime.interface import Committed, Refused
+from paramserver.server.known_answers import GROUPS
+from paramserver.server.messages import read
+from paramserver.server.rpc.calls import Context
+from paramserver.server.rpc.futures import result_of
+from paramserver.server.shard.commands import encode
+from paramserver.server.shard.leader import ShardLeader
+from paramserver.server.shard.rank_values import AddGathered, PutState
+from paramserver.server.shard.results import Answer, RejectReason
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.checksum import crc32c
+from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
+from paramserver.wire.frames import STEP_MAX
+from paramserver.wire.listing import listed
+
+WAIT_MS_MAX = 10_000
+_REASONS = {
+    RejectReason.VIEW: Reason.STALE_LEASE,
+    RejectReason.TOO_MANY: Reason.TOO_LARGE,
+    RejectReason.UNKNOWN_MODEL: Reason.NOT_FOUND,
+    RejectReason.GENERATION: Reason.NOT_FOUND,
+}
+
+
+class RankValuesService:
+    """`leader_for(cluster, group, model)` checks the caller's access. `lacking(name)`: nodes without that feature."""
+
+    def __init__(
+        self,
+        leader_for: Callable[[bytes, GroupId, int], ShardLeader],
+        lacking: Callable[[str], Sequence[NodeId]],
+    ) -> None:
+        self._leader_for = leader_for
+        self._lacking = lacking
+
+    async def gather(self, request: pb.GatherRequest, context: Context) -> pb.GatherResponse:
+        command: AddGathered = replace(read(AddGathered, request.add), absent=0)
+        _check_step(command.position)
+        leader = self._leader_for(request.cluster, request.group, command.model)
+        deadline = asyncio.get_running_loop().time() + min(request.wait_ms, WAIT_MS_MAX) / 1000
+        changed = asyncio.Event()
+        leader.value_waiters[changed.set] = None
+        try:
+            while True:
+                changed.clear()
+                aggregator = leader.serving(command.model, command.generation)
+                gather = aggregator.shard.values.gathered.get((command.position, command.key))
+                if gather is not None and gather.complete:
+                    return pb.GatherResponse(gathered=gather.to_proto())
+                absent = sum(1 << rank for rank, step in aggregator.resumed.items() if step >= command.position)
+                present = {} if gather is None else gather.values
+                missing = [rank for rank in aggregator.info.members if rank not in present and not absent >> rank & 1]
+                if command.rank not in present or not missing:
+                    await self._commit(leader, replace(command, absent=absent))
+                    continue
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(deadline):
+                        await changed.wait()
+                        continue
+                return pb.GatherResponse(missing=missing)
+        finally:
+            del leader.value_waiters[changed.set]
+
+    async def put_state(self, request: pb.PutStateRequest, context: Context) -> pb.PutStateResponse:
+        command: PutState = read(PutState, request.put)
+        _check_step(command.step)
+        await self._commit(self._leader_for(request.cluster, request.group, command.model), command)
+        return pb.PutStateResponse()
+
+    async def get_state(self, request: pb.GetStateRequest, context: Context) -> pb.GetStateResponse:
+        leader = self._leader_for(request.cluster, request.group, request.model)
+        leader.serving(request.model, request.generation)
+        # A leader that serves has applied every record that was ever acknowledged.
+        if not await result_of(leader.confirm):
+            raise leader.not_leader()
+        newest = leader.serving(request.model, request.generation).shard.values.newest(request.step)
+        record = newest.get((request.key, request.rank))
+        index = [replace(one, value=b"").to_proto() for one in newest.values()]
+        return pb.GetStateResponse(record=None if record is None else record.to_proto(), index=index)
+
+    async def _commit(self, leader: ShardLeader, command: AddGathered | PutState) -> None:
+        """Returns once the command is applied here. Raises `Refusal`."""
+        if not leader.serving(command.model, command.generation).shard.extended:
+            self._check_all_nodes_know()
+        payload = encode(command)
+        outcome = await result_of(partial(leader.handle().propose, payload, crc32c(payload)))
+        if isinstance(outcome, Refused) and outcome.busy:
+            raise Refusal(Reason.BUSY, "the log is full at the moment", retry_after_ms=20)
+        if isinstance(outcome, Refused) and outcome.full:
+            raise disk_full(leader.group)
+        if not isinstance(outcome, Committed):
+            raise leader.not_leader()
+        answer = outcome.result
+        if not isinstance(answer, Answer) or not answer.ok:
+            raise Refusal(_REASONS.get(answer.reason, Reason.INVALID), answer.message)
+
+    def _check_all_nodes_know(self) -> None:
+        if nodes := listed((f"node {node}" for node in self._lacking(GROUPS)), ", "):
+            raise Refusal(
+                Reason.CONFLICT,
+                f"gather() and track() need a feature that {nodes} may lack: it runs an older version, or has not been "
+                "reachable since this server started",
+                hint=f"start {nodes} with the version of this server",
+            )
+
+
+def _check_step(step: int) -> None:
+    if step >= STEP_MAX:
+        raise invalid("step", f"less than {STEP_MAX}", step)
