@@ -68,12 +68,14 @@ _HOMES = {
     "connect": "paramserver.worker",
     "errors": "",
     "jax": "",
+    "lightning": "",
     "momentum": "paramserver.wire.optimizers",
     "replay": "paramserver.worker",
     "rmsprop": "paramserver.wire.optimizers",
     "rounds": "paramserver.worker",
     "sgd": "paramserver.wire.optimizers",
     "torch": "",
+    "transformers": "",
     "vllm": "",
 }
 

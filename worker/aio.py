@@ -37,6 +37,8 @@ from paramserver.worker.consistency import Consistency
 from paramserver.worker.environment import from_environment
 from paramserver.worker.futures import settled
 from paramserver.worker.model import Model as BlockingModel
+from paramserver.worker.model_gather import Gathered
+from paramserver.worker.param_groups import Hyperparameters, ParamGroups
 from paramserver.worker.pull.replicas import PullPolicy
 from paramserver.worker.push.gradients import Counts, Norms
 from paramserver.worker.push.handover import Handover as BlockingHandover
@@ -167,6 +169,9 @@ class Client:
         reject_norm: float | None = None,
         frozen: Collection[str] = (),
         timeout: float | None = None,
+        param_groups: ParamGroups | None = None,
+        buffers: Collection[str] | None = None,
+        max_grad_norm: float | None = None,
     ) -> Model:
         """`paramserver.Client.model`, awaited: shapes, units and errors are the same. Raises SpecMismatch, NotFound,
         RankTaken, InvalidArgument, DeadlineExceeded, Closed, Forked."""
@@ -178,10 +183,12 @@ class Client:
             non_finite=non_finite,
             block_bytes=block_bytes,
             log_codec=log_codec,
+            param_groups=param_groups,
+            buffers=buffers,
         )
         norms = Norms(clip_norm, reject_norm)
         opening = self._client._start_model(
-            name, tensors, given, rank, initial, codec, weights_codec, norms, frozen, timeout
+            name, tensors, given, rank, initial, codec, weights_codec, norms, frozen, timeout, max_grad_norm
         )
         return Model(await settled(opening))
 
@@ -205,9 +212,10 @@ class Client:
         step: int | None = None,
         timeout: float = SAVE_TIMEOUT_S,
         progress: Progress | None = None,
+        weights_only: bool = False,
     ) -> Saved:
         """`paramserver.Client.save`, awaited. Raises what that does."""
-        return await settled(self._client._start_save(name, path, step, timeout, progress))
+        return await settled(self._client._start_save(name, path, step, timeout, progress, weights_only))
 
     async def load(
         self,
@@ -343,10 +351,22 @@ class Model:
         partial: bool = False,
         timeout: float | None = None,
         out: Mapping[str, Any] | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        buffers: Mapping[str, Any] | None = None,
     ) -> Tensors:
         """`paramserver.Model.push_pull`, and the weights after the step: name -> float32 array of the tensor's shape.
         Raises what that raises, and what its future ends with."""
-        return await settled(self._model.push_pull(gradients, step=step, partial=partial, timeout=timeout, out=out))
+        return await settled(
+            self._model.push_pull(
+                gradients,
+                step=step,
+                partial=partial,
+                timeout=timeout,
+                out=out,
+                hyperparameters=hyperparameters,
+                buffers=buffers,
+            )
+        )
 
     async def push(
         self,
@@ -355,14 +375,40 @@ class Model:
         step: int | None = None,
         partial: bool = False,
         timeout: float | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        buffers: Mapping[str, Any] | None = None,
     ) -> Pushed:
         """`paramserver.Model.push`, awaited. Raises what that raises, and what its future ends with."""
-        return await settled(self._model.push(gradients, step=step, partial=partial, timeout=timeout))
+        return await settled(
+            self._model.push(
+                gradients, step=step, partial=partial, timeout=timeout, hyperparameters=hyperparameters, buffers=buffers
+            )
+        )
 
-    async def begin(self, *, step: int | None = None, out: Mapping[str, Any] | None = None) -> Handover:
+    async def begin(
+        self,
+        *,
+        step: int | None = None,
+        out: Mapping[str, Any] | None = None,
+        hyperparameters: Hyperparameters | None = None,
+    ) -> Handover:
         """`paramserver.Model.begin`, awaited: a step that takes its gradients, arrays of the tensors' shapes, one by
         one. Raises what that raises."""
-        return Handover(await settled(self._model._start_begin(step, out)))
+        return Handover(await settled(self._model._start_begin(step, out, hyperparameters)))
+
+    async def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
+        """`paramserver.Model.gather`, awaited. Raises what that raises."""
+        return await settled(self._model._start_gather(value, step, key, timeout))
+
+    @property
+    def grad_norm(self) -> float | None:
+        """The norm of the last step's mean gradient, as `paramserver.Model.grad_norm`."""
+        return self._model.grad_norm
+
+    @property
+    def skipped(self) -> bool:
+        """Whether the last step was skipped on all ranks, as `paramserver.Model.skipped`."""
+        return self._model.skipped
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
         """`paramserver.Model.accumulate`: arrays of the tensors' shapes are added up; nothing is awaited. Raises
@@ -424,9 +470,10 @@ class Model:
         step: int | None = None,
         timeout: float = SAVE_TIMEOUT_S,
         progress: Progress | None = None,
+        weights_only: bool = False,
     ) -> Saved:
         """`paramserver.Client.save` of this model, awaited. Raises what that does."""
-        return await settled(self._model._start_save(path, step, timeout, progress))
+        return await settled(self._model._start_save(path, step, timeout, progress, weights_only))
 
     async def close(self, *, release: bool = True) -> None:
         """Let go of the rank and the streams. Raises nothing."""
@@ -471,10 +518,12 @@ class Handover:
         """`paramserver.Handover.put`: an array of the tensor's shape; nothing is awaited. Raises what that raises."""
         self._handover.put(name, gradient)
 
-    async def finish(self, *, partial: bool = False, timeout: float | None = None) -> Tensors:
+    async def finish(
+        self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None
+    ) -> Tensors:
         """`paramserver.Handover.finish`, and the weights after the step: name -> float32 array of the tensor's shape.
         Cancelled, it goes on with `Model.wait`. Raises what that raises, and what its future ends with."""
-        return await settled(self._handover.finish(partial=partial, timeout=timeout))
+        return await settled(self._handover.finish(partial=partial, timeout=timeout, buffers=buffers))
 
 
 async def _in_thread(function: Callable[[], None]) -> None:

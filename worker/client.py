@@ -24,6 +24,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.wire.plan import Plan
 from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction, composed
 from paramserver.wire.tls import Tls
 from paramserver.worker.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
@@ -49,6 +50,7 @@ from paramserver.worker.futures import Future
 from paramserver.worker.model import Model
 from paramserver.worker.model_admin import ModelAdmin
 from paramserver.worker.model_creation import ModelCreator
+from paramserver.worker.param_groups import ParamGroups, checked_norm, plan_of
 from paramserver.worker.pull.replicas import PullPolicy, Replicas, checked_policy
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.initial_values import Initial, Initializer
@@ -282,14 +284,17 @@ class Client(ModelAdmin):
         reject_norm: float | None = None,
         frozen: Collection[str] = (),
         timeout: float | None = None,
+        param_groups: ParamGroups | None = None,
+        buffers: Collection[str] | None = None,
+        max_grad_norm: float | None = None,
     ) -> Model:
         """Open a model, and take a rank of it. Creates the model if there is none of that name; the same call again
         opens the same one.
 
         name: 1 to 200 printable characters; not a path.
         tensors: a `Spec`. Or name -> shape, or name -> array (only its shape counts), from which a `Spec` is made with
-            `optimizer`, `ranks`, `mode`, `reduction`, `non_finite`, `block_bytes` and `log_codec`, which it explains.
-            None: the model must exist.
+            `optimizer`, `ranks`, `mode`, `reduction`, `non_finite`, `block_bytes`, `log_codec`, `param_groups` and
+            `buffers`, which it explains. None: the model must exist.
         rank: the rank that this handle pushes as, from 0; None: it only pulls. "any", where ranks come and go: one that
             nobody holds.
         initial: the first weights: name -> array of the tensor's shape, or a function that returns them. It is called
@@ -305,6 +310,8 @@ class Client(ModelAdmin):
         frozen: names of tensors that are not trained: this handle takes no gradients of them. If all ranks name the
             same ones from the first step on, their weights keep their bits.
         timeout: seconds; None: the client's.
+        max_grad_norm: the servers clip the mean gradient of all ranks to this global norm, which `Model.grad_norm`
+            reports. All ranks must pass the same value. It needs parameter groups; a new model gets one group.
 
         Returns when the model is open and this handle has its rank. Raises SpecMismatch (the model has another spec;
         the error has both), NotFound, RankTaken (it names the holder and when its lease ends), ResourceExhausted (no
@@ -317,6 +324,8 @@ class Client(ModelAdmin):
             non_finite=non_finite,
             block_bytes=block_bytes,
             log_codec=log_codec,
+            param_groups=param_groups,
+            buffers=buffers,
         )
         return self._calls.result(
             self._start_model(
@@ -330,6 +339,7 @@ class Client(ModelAdmin):
                 Norms(clip_norm, reject_norm),
                 frozen,
                 timeout,
+                max_grad_norm,
             )
         )
 
@@ -345,18 +355,24 @@ class Client(ModelAdmin):
         norms: Norms,
         frozen: Collection[str],
         timeout: float | None,
+        max_grad_norm: float | None = None,
     ) -> Future[Model]:
         self._calls.check()
+        plan = Plan(max_grad_norm=checked_norm(max_grad_norm))
+        if max_grad_norm is not None and tensors is not None and not isinstance(tensors, Spec):
+            given = {"param_groups": (), **given}
         spec = spec_asked_for(name, tensors, given, initial)
         push, back = gradient_codec_of("codec", codec), codec_of("weights_codec", weights_codec)
         if rank is not None:
             check_rank(rank, spec.named(name) if spec is not None else None)
         model = Model(name, calls=self._calls, admin=self, closed=self._forget_model)
+        model._plan = plan
         initializer = Initializer(
             network=self._network, cluster=self._cluster, routes=self._routes, catalogue=self._catalogue
         )
 
         def judged(layout: Layout) -> None:
+            plan_of(layout.spec, plan, None)
             if frozen:
                 GradientPreparer(layout, push, norms, frozen)
 

@@ -29,6 +29,7 @@ from paramserver.worker.client import Client
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.model import Model
+from paramserver.worker.param_groups import Hyperparameters
 
 __all__ = ["Optimizer", "State", "named", "optimizer", "rebuilt"]
 
@@ -63,7 +64,7 @@ def optimizer(
     rank, ranks: the rank of this process, from 0, and the number of ranks. None: from the environment, as `paramserver
         launch` and torchrun set it, else 0 of 1.
     options: as of `Client.model`: reduction, non_finite, block_bytes, log_codec, codec, weights_codec, clip_norm,
-        reject_norm, frozen (names of leaves), timeout (seconds).
+        reject_norm, max_grad_norm, param_groups and frozen (both with names of leaves), timeout (seconds).
 
     Raises InvalidArgument (an unknown option, a rank that is not a number); `init` raises all other errors."""
     unknown = sorted(set(options) - OPTIONS)
@@ -76,7 +77,7 @@ def optimizer(
 
 
 OPTIONS = frozenset(inspect.signature(Client.model).parameters) - {
-    *("self", "name", "tensors", "optimizer", "ranks", "rank", "initial", "mode")
+    *("self", "name", "tensors", "optimizer", "ranks", "rank", "initial", "mode", "buffers")
 }
 
 
@@ -132,7 +133,14 @@ class Optimizer:
         Forked."""
         return self._form_of_model().tree(self.model.pull(timeout=timeout))
 
-    def step(self, grads: Any | None, state: State, *, timeout: float | None = None) -> tuple[Any, State]:
+    def step(
+        self,
+        grads: Any | None,
+        state: State,
+        *,
+        timeout: float | None = None,
+        hyperparameters: Hyperparameters | None = None,
+    ) -> tuple[Any, State]:
         """Push this rank's gradient, wait for the step of all ranks, and return (params, state) after it. The weights
         are the servers' bits, whatever failed meanwhile.
 
@@ -141,21 +149,26 @@ class Optimizer:
             of what was given to `accumulate`.
         state: what `init`, `step` or `update` returned last.
         timeout: seconds; None: the client's. After DeadlineExceeded the step is not lost: `wait` goes on with it.
+        hyperparameters: for this step only, as in `Model.push_pull`, such as `{"learning_rate": schedule(state.step)}`.
 
         Raises InvalidArgument (it names each leaf, what was expected and what came; a tracer: call it outside `jit`),
         NonFinite, NormTooLarge, FailedPrecondition (the state of another step; no `init`) with nothing sent;
         RankTaken, StepPassed, OutcomeUnknown, DeadlineExceeded, Closed, Forked."""
-        weights = self._push_pull(grads, state, timeout, "step")
+        weights = self._push_pull(grads, state, timeout, "step", hyperparameters)
         return self._form.tree(weights), State(self.model.step)
 
-    def update(self, grads: Any, state: State, params: Any = None) -> tuple[Any, State]:
+    def update(
+        self, grads: Any, state: State, params: Any = None, *, hyperparameters: Hyperparameters | None = None
+    ) -> tuple[Any, State]:
         """As in optax: returns (updates, state), and `optax.apply_updates(params, updates)` gives the new weights. The
         updates are the servers' weights minus `params`, in float32, so adding them rounds. Rounding errors do not add
         up, because each update is computed from the `params` that it is given. But only with `step`, which does not
         round, are the weights the same bits after a worker's restart.
 
-        grads, state: as of `step`. params: the weights that the gradients were computed at, of the same names and
-        shapes. Waits for at most the client's timeout. Raises what `step` raises; InvalidArgument without `params`."""
+        grads, state, hyperparameters: as of `step`. params: the weights that the gradients were computed at, of the
+        same names and shapes.
+
+        Waits for at most the client's timeout. Raises what `step` raises; InvalidArgument without `params`."""
         if params is None:
             raise InvalidArgument("update() without params", "expected the weights that the updates are to be added to")
         form = _Form.of(params, "update")
@@ -163,7 +176,7 @@ class Optimizer:
         if form.shapes != expected.shapes:
             raise InvalidArgument(f"params: {_difference(expected, form)}", "expected those of init()")
         form.check_there(form.leaves_of(params))  # before anything is sent, because the updates are computed from them
-        weights = self._push_pull(grads, state, None, "update")
+        weights = self._push_pull(grads, state, None, "update", hyperparameters)
         pairs = zip(form.leaves(weights), form.leaves_of(params), strict=True)
         return form.treedef.unflatten([after - before for after, before in pairs]), State(self.model.step)
 
@@ -193,9 +206,13 @@ class Optimizer:
         arrays = _Form.of(grads, call).host(grads)
         return {name: array for name, array in arrays.items() if name not in self._frozen}
 
-    def _push_pull(self, grads: Any | None, state: State, timeout: float | None, call: str) -> Any:
+    def _push_pull(
+        self, grads: Any | None, state: State, timeout: float | None, call: str, hyperparameters: Hyperparameters | None
+    ) -> Any:
         gradients = None if grads is None else self._named(grads, call)
-        return self.model.push_pull(gradients, step=_step_of(state, call), timeout=timeout).result()
+        return self.model.push_pull(
+            gradients, step=_step_of(state, call), timeout=timeout, hyperparameters=hyperparameters
+        ).result()
 
 
 def named(tree: Any) -> dict[str, npt.NDArray[Any]]:

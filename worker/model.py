@@ -1,18 +1,21 @@
 """A model as training code sees it: what it is, its learning rate, its beginning and end.
 
 The rest of `Model` lies in modules by job: `model_pull.py` reads, `model_steps.py` pushes steps, `model_rounds.py`
-contributes to rounds. Invariant: every call in a process that forked raises Forked. Must not know: streams, leaders.
+contributes to rounds, `model_gather.py` exchanges values. Invariant: every call in a process that forked raises Forked.
+Must not know: streams, leaders.
 """
 
 from __future__ import annotations
 
 import os
 import threading
+from collections import Counter
 from collections.abc import Callable, Collection
 from numbers import Real
 from types import TracebackType
 from typing import Any
 
+from paramserver.wire.plan import Plan
 from paramserver.wire.spec import Codec, GradientCodec, Mode, ModelSpec, rate_problems
 from paramserver.worker.arguments import Rank, check_version
 from paramserver.worker.calls import Calls
@@ -21,7 +24,8 @@ from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.errors import InvalidArgument, ParameterServerError
 from paramserver.worker.futures import Future
 from paramserver.worker.model_admin import ModelAdmin
-from paramserver.worker.model_rounds import ModelRounds
+from paramserver.worker.model_gather import ModelGather
+from paramserver.worker.param_groups import plan_of
 from paramserver.worker.pull.parts import Parts
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import Counts, GradientPreparer, Norms
@@ -29,7 +33,7 @@ from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S
 
 
-class Model(ModelRounds):
+class Model(ModelGather):
     """Made by `Client.model`; a context manager. One thread at a time."""
 
     def __init__(self, name: str, *, calls: Calls, admin: ModelAdmin, closed: Callable[[Model], None]) -> None:
@@ -40,7 +44,10 @@ class Model(ModelRounds):
         self._closed = False
         self._spreads = {}
         self._lock = threading.Lock()
-        self._pending = self._handover = self._given = self._delivery = None
+        self._pending = self._handover = self._given = self._delivery = self._between_steps = None
+        self._plan = Plan()
+        self._pushed = 0
+        self._gathers = Counter()
 
     async def _start(
         self,
@@ -53,6 +60,8 @@ class Model(ModelRounds):
         **parts: Any,
     ) -> None:
         """`before`: the rank that this session had in an earlier process."""
+        plan_of(described.spec, self._plan, None)
+        self._opened_with = {"norms": norms, "frozen": frozen, **parts}
         member = described.spec.mode is Mode.ROUNDS
         self._engine = MemberEngine(model=described, **parts) if member else Engine(model=described, **parts)
         self._preparer = GradientPreparer(self._engine.layout, self._engine.codec, norms, frozen)
@@ -61,6 +70,18 @@ class Model(ModelRounds):
             await self._engine.claim(rank)
         elif rank is not None:
             await self._engine.claim_any(before)
+
+    def _reopen(self, described: Any, timeout: float | None) -> None:
+        """Continue with the same rank in the generation that has replaced this handle's."""
+        rank = self.rank
+
+        async def work() -> None:
+            await self._engine.close(release=False)
+            await self._start(described, rank, before=None, **self._opened_with)
+
+        self._calls.result(self._calls.start(work(), timeout, f"model {self.name!r}"))
+        self._pending = self._handover = None
+        self._pushed = 0
 
     # --- what it is
 
@@ -141,9 +162,10 @@ class Model(ModelRounds):
         step: int | None = None,
         timeout: float = SAVE_TIMEOUT_S,
         progress: Progress | None = None,
+        weights_only: bool = False,
     ) -> Saved:
         """`Client.save` of this model. timeout: seconds. Raises what that does."""
-        return self._calls.result(self._start_save(path, step, timeout, progress))
+        return self._calls.result(self._start_save(path, step, timeout, progress, weights_only))
 
     def _start_save(
         self,
@@ -151,9 +173,10 @@ class Model(ModelRounds):
         step: int | None,
         timeout: float,
         progress: Progress | None,
+        weights_only: bool = False,
     ) -> Future[Saved]:
         self._check()
-        return self._admin._start_save(self.name, path, step, timeout, progress)
+        return self._admin._start_save(self.name, path, step, timeout, progress, weights_only)
 
     # --- the end
 

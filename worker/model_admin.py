@@ -87,9 +87,10 @@ class ModelAdmin:
         step: int | None = None,
         timeout: float = SAVE_TIMEOUT_S,
         progress: Progress | None = None,
+        weights_only: bool = False,
     ) -> Saved:
-        """Save a model at one step, while it is being trained: weights, the optimizer's state, the step, and the
-        changes of its learning rate.
+        """Save a model at one step, while it is being trained: weights and buffers, the optimizer's state, the step,
+        the changes of its learning rate, and the state that its ranks track.
 
         path: a file that ends in .safetensors or .npz. It is written completely, in place of any that was there, or not
             at all.
@@ -98,12 +99,14 @@ class ModelAdmin:
         timeout: seconds, until the file is written.
         progress: called with (bytes so far, bytes in all) on another thread; first with 0, when the servers have agreed
             to keep the version. It may be slow: figures that come meanwhile are left out. What it raises ends the call.
+        weights_only: write only the weights and buffers, with tied tensors under all their names, for
+            `load_state_dict(..., strict=True)`. `load` cannot resume training from such a file.
 
         The servers keep that version until it was read, and training goes on. Only one save of a model is possible at a
         time. The whole state is in this process's memory until it is written. Raises NotFound, InvalidArgument (the
         path; a safetensors file without that package; a name of published weights), FailedPrecondition (a step that is
         past, another save under way), CheckpointError (nothing could be written), DeadlineExceeded, Closed, Forked."""
-        return self._calls.result(self._start_save(name, path, step, timeout, progress))
+        return self._calls.result(self._start_save(name, path, step, timeout, progress, weights_only))
 
     def _start_save(
         self,
@@ -112,10 +115,12 @@ class ModelAdmin:
         step: int | None,
         timeout: float,
         progress: Progress | None,
+        weights_only: bool = False,
     ) -> Future[Saved]:
         if step is not None:
             check_version("step", step)
         saver = self._saver()
+        saver.weights_only = weights_only
         return self._start_writing(name, path, saver, lambda tell: saver.run(name, step, tell), timeout, progress)
 
     def _start_save_pinned(
@@ -159,7 +164,7 @@ class ModelAdmin:
 
         async def work() -> Saved:
             checkpoint = await reporting(progress, read)
-            size = await asyncio.to_thread(files.write, place, checkpoint)
+            size = await asyncio.to_thread(files.write, place, checkpoint, weights_only=saver.weights_only)
             return Saved(str(place), checkpoint.step, size)
 
         return self._calls.start(work(), timeout, f"saving {name!r}", saver.why)
@@ -217,6 +222,13 @@ class ModelAdmin:
             return Loaded(target, model.model, model.generation, checkpoint.step, size)
 
         return self._calls.start(work(), timeout, f"loading {str(place)!r}", loader.why)
+
+    def _start_replace(self, checkpoint: Checkpoint, timeout: float | None) -> Future[Description]:
+        """Load a checkpoint that is in memory, in place of the model of its name."""
+        loader = Loader(network=self._network, cluster=self._cluster, routes=self._routes, catalogue=self._catalogue)
+        name = checkpoint.spec.name
+        work = loader.run(checkpoint, name, lambda _done, _total: None)
+        return self._calls.start(work, timeout, f"loading weights into {name!r}", loader.why)
 
     def delete(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Delete a model. Every server frees its memory, and the name may be used again at once.

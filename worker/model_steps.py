@@ -8,20 +8,26 @@ know: streams, leaders, how weights are pulled (`model_pull.py`).
 from __future__ import annotations
 
 import logging
+import math
 import threading
-from collections.abc import Collection, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
+from paramserver.wire.frames import SKIPPED, PushKind
+from paramserver.wire.layout import Flat
+from paramserver.wire.plan import Plan
 from paramserver.worker.arguments import check_version
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.futures import Future
 from paramserver.worker.model_creation import start_over
 from paramserver.worker.model_pull import ModelPull
-from paramserver.worker.pull.destination import Delivery
+from paramserver.worker.param_groups import Hyperparameters, plan_of
+from paramserver.worker.pull.destination import Delivery, Target
 from paramserver.worker.pull.parts import Part
+from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import StepInFlight
-from paramserver.worker.push.gradients import GradientPreparer
+from paramserver.worker.push.gradients import GradientPreparer, PreparedGradient
 from paramserver.worker.push.handover import Handover
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.tensors import Pushed, Tensors
@@ -53,6 +59,12 @@ class ModelSteps(ModelPull):
     _target_open: Any
     _delivery: Delivery | None
     """How the weights after the step in flight get into the caller's `out`."""
+    _plan: Plan
+    """What every step of this handle sends besides its hyperparameters."""
+    _pushed: int
+    """One more than the last step that was submitted."""
+    _between_steps: Callable[[], None] | None
+    """Called by `steps()` before it yields a step, and before it ends."""
 
     @property
     def step(self) -> int:
@@ -60,6 +72,21 @@ class ModelSteps(ModelPull):
         the step that the model is at. Raises Forked."""
         self._calls.check_process()
         return self._engine.step
+
+    @property
+    def grad_norm(self) -> float | None:
+        """The norm of the last step's mean gradient before clipping, the same on every rank. It is NaN if the step was
+        skipped, and None without `max_grad_norm` or before the first step."""
+        norm = self._engine.norm
+        if self._plan.max_grad_norm is None or not self._pushed:
+            return None
+        return norm if norm >= 0 else math.nan
+
+    @property
+    def skipped(self) -> bool:
+        """Whether the last step was skipped on all ranks because a gradient was not finite. Only a model with parameter
+        groups reports this."""
+        return self._engine.norm == SKIPPED
 
     def steps(self, until: int) -> Iterator[int]:
         """The steps from the current one until the model has made `until`: `for step in model.steps(500)`, in a loop
@@ -70,7 +97,11 @@ class ModelSteps(ModelPull):
     def _until(self, until: int, unit: str) -> Iterator[int]:
         if self.step >= until:
             log.warning("%s", finished(self.name, self.step, until, self._engine.servers, unit))
-        while (step := self.step) < until:
+        while True:
+            if self._between_steps is not None:
+                self._between_steps()
+            if (step := self.step) >= until:
+                return
             yield step
 
     # --- pushing
@@ -89,6 +120,8 @@ class ModelSteps(ModelPull):
         partial: bool = False,
         timeout: float | None = None,
         out: Mapping[str, Any] | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        buffers: Mapping[str, Any] | None = None,
     ) -> Future[Tensors]:
         """Push this rank's gradient of the current step. The future has the weights after the step, once the update was
         applied and is on the disks of a majority.
@@ -99,18 +132,36 @@ class ModelSteps(ModelPull):
         step: a check: it must be `self.step`.
         partial: whether tensors may be missing. A block in which none of its tensors is given is sent as empty, in a
             few bytes; if it is empty for all ranks, only its version changes. In other blocks missing tensors count as
-            zeros.
+            zeros. With parameter groups, a tensor that no rank gives is left unchanged, as in PyTorch.
         timeout: seconds until the future ends with DeadlineExceeded; None: the client's. Nothing is lost then: `wait()`
             goes on with the step.
         out: `Tensors` to fill and return in place of new ones; do not read them until the step is done. Or name ->
             array of yours (any float type; NumPy, CuPy or DLPack), to fill in addition to what is returned. Either is
             filled only when all weights are there: if the future ends with an error, nothing in it has changed. After a
             DeviceFailed while copying it holds a mixture.
+        hyperparameters: overrides those of the parameter groups for this step only, such as `{"learning_rate": 0.01}`
+            for all groups, or a list with one dictionary per group. All ranks must pass the same values.
+        buffers: name -> new value, for buffers that have changed. The values of the lowest rank count.
 
         Raises at once, with nothing sent: InvalidArgument (it names each tensor, what was expected and what was
         received), NonFinite and NormTooLarge (by policy), FailedPrecondition (a step is in flight; another step; no
         rank), Closed, Forked. The future raises RankTaken, StepPassed, OutcomeUnknown (the handle was closed
         meanwhile), DeadlineExceeded."""
+
+        def prepare(current: int) -> PreparedGradient:
+            return self._preparer.prepare(gradients, partial=partial, step=current)
+
+        return self._push_pull(prepare, step, timeout, out, hyperparameters, buffers)
+
+    def _push_pull(
+        self,
+        prepare: Callable[[int], PreparedGradient],
+        step: int | None,
+        timeout: float | None,
+        out: Mapping[str, Any] | None,
+        hyperparameters: Hyperparameters | None,
+        buffers: Mapping[str, Any] | None,
+    ) -> Future[Tensors]:
         self._check()
         with self._lock:
             current = self._ready(step)
@@ -118,25 +169,44 @@ class ModelSteps(ModelPull):
                 raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {current}")
             budget = self._step_budget(timeout)
             target, delivery = self._target(out, None)
-            taken = self._preparer.prepare(gradients, partial=partial, step=current)
+            control, given = self._control(hyperparameters), self._preparer.buffers(buffers)
+            taken = prepare(current)
             if isinstance(out, Tensors) and out.flat is taken.gradient:
                 raise InvalidArgument("out is the gradient's own buffer", "pass another one")
-            engine, empty = self._engine, self._empty(taken.part)
+            engine, begin = self._engine, self._submitted(current, taken, target, control, given)
 
             async def work() -> Tensors:
-                engine.begin(current, taken.kind, taken.gradient, target, empty)
+                begin()
                 return await self._weights(await engine.wait(budget), budget)
 
             self._delivery = delivery
             self._pending = future = self._future(work(), budget)
             return future
 
-    def begin(self, *, step: int | None = None, out: Mapping[str, Any] | None = None) -> Handover:
+    def _push_pull_without_gradient(
+        self,
+        kind: PushKind,
+        timeout: float | None,
+        out: Mapping[str, Any] | None,
+        hyperparameters: Hyperparameters | None,
+        buffers: Mapping[str, Any] | None,
+    ) -> Future[Tensors]:
+        """`kind`: SKIP skips the step on all ranks; with EMPTY only the other ranks contribute."""
+        nothing = PreparedGradient(kind, None, self._preparer.trained)
+        return self._push_pull(lambda _: nothing, None, timeout, out, hyperparameters, buffers)
+
+    def begin(
+        self,
+        *,
+        step: int | None = None,
+        out: Mapping[str, Any] | None = None,
+        hyperparameters: Hyperparameters | None = None,
+    ) -> Handover:
         """Begin the current step, for gradients that are computed one by one. What `put` is given is sent while others
         are still being computed, in the model's order of tensors, which is best if that is the order of the backward
         pass: the last layer first. No other step can be pushed until `finish` is done.
 
-        step, out: as of `push_pull`.
+        step, out, hyperparameters: as of `push_pull`.
 
         Each tensor is checked by itself when it is put, because a step that was sent in part cannot be taken back. With
         `clip_norm`, `reject_norm` or non_finite=SKIP, which depend on the whole gradient, nothing is sent before
@@ -144,9 +214,17 @@ class ModelSteps(ModelPull):
 
         Raises InvalidArgument, FailedPrecondition (a step is in flight; another step; no rank), Closed, Forked, and
         what ended the handle's last step."""
-        return self._calls.result(self._start_begin(step, out))
+        return self._calls.result(self._start_begin(step, out, hyperparameters))
 
-    def _start_begin(self, step: int | None, out: Mapping[str, Any] | None) -> Future[Handover]:
+    def _start_begin(
+        self,
+        step: int | None,
+        out: Mapping[str, Any] | None,
+        hyperparameters: Hyperparameters | None = None,
+        *,
+        hold: bool = False,
+    ) -> Future[Handover]:
+        """`hold`: nothing is applied before `finish`, and until then `_withdraw` takes the step back."""
         self._check()
         with self._lock:
             current = self._ready(step)
@@ -170,6 +248,7 @@ class ModelSteps(ModelPull):
                 layout=engine.layout,
                 buffer=self._given,
                 streamed=streamed,
+                control=self._control(hyperparameters, hold=hold and streamed),
                 check=self._check,
                 send=lambda blocks: self._calls.thread.call_soon(lambda: engine.hand_over(blocks)),
                 finish=self._finish,
@@ -190,19 +269,27 @@ class ModelSteps(ModelPull):
         with self._lock:
             self._handover, target = None, self._target_open
             engine = self._engine
-            taken = None
+            begin = None
             if opened.streamed:
+                self._pushed = opened.step + 1
                 self._calls.thread.call_soon(lambda: opened._end(engine))  # also when the future is given up at once
             else:
                 taken = self._preparer.prepare(opened._arrays(), partial=bool(opened.missing), step=opened.step)
+                begin = self._submitted(opened.step, taken, target, opened._control, opened._buffers)
 
             async def work() -> Tensors:
-                if taken is not None:
-                    engine.begin(opened.step, taken.kind, taken.gradient, target, self._empty(taken.part))
+                if begin is not None:
+                    begin()
                 return await self._weights(await engine.wait(budget), budget)
 
             self._pending = future = self._future(work(), budget)
             return future
+
+    def _withdraw(self, timeout: float | None) -> None:
+        """Take back a step that was begun with a hold and is not finished."""
+        what = f"withdrawing step {self._engine.step} of {self.name!r}"
+        self._calls.result(self._calls.start(self._engine.withdraw(), timeout, what, self._engine.why))
+        self._handover = None
 
     def push(
         self,
@@ -211,11 +298,13 @@ class ModelSteps(ModelPull):
         step: int | None = None,
         partial: bool = False,
         timeout: float | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        buffers: Mapping[str, Any] | None = None,
     ) -> Future[Pushed]:
         """Push this rank's gradient of the current step, without having weights sent back. The future is done when
         every block was applied; `pull()` then returns the weights.
 
-        gradients, partial, timeout: as of `push_pull`.
+        gradients, partial, timeout, hyperparameters, buffers: as of `push_pull`.
         step: `self.step`, or an earlier one, which was applied already: then nothing is sent, and the result is a
             duplicate with the current version.
 
@@ -229,11 +318,12 @@ class ModelSteps(ModelPull):
             if step is not None and step != current:
                 raise FailedPrecondition(f"step {step} cannot be pushed: too far ahead", f"the next step is {current}")
             budget = self._step_budget(timeout)
+            control, given = self._control(hyperparameters), self._preparer.buffers(buffers)
             taken = self._preparer.prepare(gradients, partial=partial, step=current)
-            engine, empty = self._engine, self._empty(taken.part)
+            engine, begin = self._engine, self._submitted(current, taken, None, control, given)
 
             async def work() -> Pushed:
-                engine.begin(current, taken.kind, taken.gradient, None, empty)
+                begin()
                 flight = await engine.wait(budget)
                 return Pushed(
                     step=current,
@@ -292,6 +382,25 @@ class ModelSteps(ModelPull):
             return future
 
     # --- parts
+
+    def _control(self, hyperparameters: Hyperparameters | None, *, hold: bool = False) -> StepControl:
+        """Raises InvalidArgument."""
+        engine = self._engine
+        return StepControl(engine.layout, plan_of(engine.model.spec, self._plan, hyperparameters), hold=hold)
+
+    def _submitted(
+        self,
+        step: int,
+        taken: PreparedGradient,
+        target: Target | None,
+        control: StepControl,
+        buffers: tuple[set[int], Flat | None],
+    ) -> Callable[[], object]:
+        """The function that begins a step whose gradient is complete. It must be called on the event loop."""
+        engine, empty = self._engine, self._empty(taken.part)
+        control.submit(() if taken.part is None else taken.part.others - buffers[0], buffers[1])
+        self._pushed = step + 1
+        return lambda: engine.begin(step, taken.kind, taken.gradient, target, empty, control=control)
 
     def _step_budget(self, timeout: float | None) -> Budget:
         return Budget(

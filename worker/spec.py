@@ -10,7 +10,7 @@ the same are equal. Must not know: servers.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
@@ -19,6 +19,8 @@ from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import EXPECTED, OptimizerSpec
 from paramserver.wire.spec import (
     BLOCK_BYTES_DEFAULT,
+    BLOCK_BYTES_MIN,
+    BLOCK_TENSORS_MAX,
     GRACE_MS_MAX,
     RANKS_MAX,
     Codec,
@@ -34,6 +36,7 @@ from paramserver.wire.spec import (
 )
 from paramserver.wire.spec import Mode as Kind
 from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.param_groups import ParamGroups, grouped
 
 Shapes: TypeAlias = "Mapping[str, Sequence[int] | Any] | Sequence[TensorSpec]"
 """name -> shape, or name -> array of that shape, in the model's order; or TensorSpecs."""
@@ -119,6 +122,8 @@ class Spec:
         non_finite: NonFinite = NonFinite.REJECT,
         block_bytes: int | None = None,
         log_codec: str | Codec = "fp32",
+        param_groups: ParamGroups | None = None,
+        buffers: Collection[str] | None = None,
     ) -> None:
         """tensors: name -> shape (a tuple of dimensions, each at least 1; `()` is a scalar), or name -> array, of which
             only the shape counts. All tensors are float32, and are stored and sent in this order.
@@ -131,6 +136,11 @@ class Spec:
         block_bytes: size of the blocks in which the model is stored and sent: a multiple of 4096, up to 2 MiB. None:
             that of the model if it exists; for a new one 1 MiB, or 2 MiB if the model has 64 MiB or more.
         log_codec: "fp32", "bf16" or "fp16": how the sum over all ranks is encoded in the log, and sent to replicas.
+        param_groups: as in PyTorch: `[{"params": ["b"], "weight_decay": 0.0}]`. Tensors that no group names form a last
+            group with the optimizer's own values. With groups, even with an empty list, every push may carry
+            hyperparameters, and a tensor without a gradient is left unchanged.
+        buffers: names of tensors that are not trained but replaced by a push, such as batch normalization statistics.
+            They are stored after all other tensors. This implies parameter groups.
 
         Raises InvalidArgument, which names every field that is wrong, what was expected and what was received."""
         check_mode(mode)
@@ -143,13 +153,18 @@ class Spec:
         for field, value in (("ranks", ranks), ("block_bytes", size)):
             if isinstance(value, bool) or not isinstance(value, int):
                 raise InvalidArgument(f"{field} {value!r}", "expected a whole number")
+        found, groups = _tensors(tensors), tuple[OptimizerSpec, ...]()
+        if param_groups is not None or buffers:
+            found, groups = grouped(found, optimizer, () if param_groups is None else param_groups, buffers or ())
         model = ModelSpec(
-            "unnamed", _tensors(tensors), optimizer, ranks, reduction, non_finite, size, log, *_mode_fields(mode)
+            "unnamed", found, optimizer, ranks, reduction, non_finite, size, log, *_mode_fields(mode), groups
         )
+        if block_bytes is None:
+            model = _with_usual_blocks(model)
         if problems := model.validate():
             raise InvalidArgument(listed(_named(problem, model) for problem in problems))
         self._any_blocks = block_bytes is None
-        self._model = replace(model, block_bytes=usual_block_bytes(model.parameters)) if block_bytes is None else model
+        self._model = model
 
     @classmethod
     def of(cls, model: ModelSpec) -> Spec:
@@ -163,6 +178,7 @@ class Spec:
             non_finite=model.non_finite,
             block_bytes=model.block_bytes,
             log_codec=model.log_codec,
+            param_groups=model.param_groups or None,
         )
 
     @property
@@ -203,6 +219,17 @@ class Spec:
 
     def __repr__(self) -> str:
         return f"Spec({len(self.tensors)} tensors, {self.parameters} parameters, {self.optimizer}, ranks={self.ranks})"
+
+
+def _with_usual_blocks(model: ModelSpec) -> ModelSpec:
+    """The spec with the default block size, halved until a block holds no more tensors than groups allow."""
+    try:
+        model = replace(model, block_bytes=usual_block_bytes(model.parameters))
+    except TypeError:
+        return model  # a shape is not made of numbers, which validation reports
+    while model.param_groups and model.block_bytes > BLOCK_BYTES_MIN and model.block_tensors() > BLOCK_TENSORS_MAX:
+        model = replace(model, block_bytes=model.block_bytes // 2)
+    return model
 
 
 def check_name(field: str, name: object) -> None:

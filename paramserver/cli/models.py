@@ -32,6 +32,7 @@ STEP = Flag("--step", "the version to save, not a past one (default: the one tha
 TIMEOUT = Flag("--timeout", "seconds to wait for it", flags.number(0.1, 86_400), 600.0, "SECONDS")
 FILE = Flag("PATH", "the file, .safetensors or .npz", flags.path, metavar="PATH", required=True)
 NAME = Flag("--name", "the model to load it into (default: the one it was saved of)", flags.name_value, metavar="NAME")
+WEIGHTS_ONLY = Flag("--weights-only", "write only weights and buffers, for load_state_dict(..., strict=True)")
 YES = Flag("--yes", "don't ask")
 FORCE = Flag("--force", "although workers hold ranks of it")
 TENSORS_SHOWN = 40
@@ -123,7 +124,8 @@ def _show(values: flags.Values) -> int:
             "optimizer_parameters": optimizer_fields(str(spec.optimizer)), "ranks": spec.ranks,
             "reduction": spec.reduction.name, "non_finite": spec.non_finite.name, "block_bytes": spec.block_bytes,
             "log_codec": spec.log_codec.name, "mode": spec.mode.name, "min_workers": spec.min_workers,
-            "grace_ms": spec.grace_ms,
+            "grace_ms": spec.grace_ms, "param_groups": [optimizer_fields(str(one)) for one in spec.param_groups],
+            "buffers": [one.name for one in spec.tensors if one.buffer],
             "learning_rates": [list(one) for one in model.rates],
             "shards": [asdict(shard) for shard in model.shards],
             "ranks_held": [one.rank for one in model.ranks if one.held],
@@ -170,7 +172,12 @@ def _save(values: flags.Values) -> int:
     _check_path(values, reading=False)
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("saving") as progress:
         saved = client.save(
-            values["MODEL"], values["PATH"], step=values["step"], timeout=values["timeout"], progress=progress
+            values["MODEL"],
+            values["PATH"],
+            step=values["step"],
+            timeout=values["timeout"],
+            progress=progress,
+            weights_only=values["weights_only"],
         )
     if values["json"]:
         print(json.dumps({"model": values["MODEL"], **asdict(saved)}))
@@ -273,9 +280,9 @@ ROUNDS = Verb(
     _rounds,
 )
 SAVE = Verb(
-    "Save a model at one step while it trains: weights, optimizer, step, learning rates.",
+    "Save a model at one step while it trains: weights, optimizer, step, learning rates, tracked state.",
     f"example:\n  paramserver model save digits digits.safetensors {SOME}\n",
-    (MODEL, PATH, SERVERS, STEP, TIMEOUT, JSON),
+    (MODEL, PATH, SERVERS, STEP, WEIGHTS_ONLY, TIMEOUT, JSON),
     "model save",
     _save,
 )

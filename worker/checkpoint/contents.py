@@ -3,7 +3,9 @@
 Owns the values, their names in the file, and every check of a file that was read. Names: a tensor's weights have its
 own name; the optimizer's arrays are `optimizer/SLOT/TENSOR` (no tensor's name holds a slash), its numbers
 `optimizer/scalars`, fp64, a row a block. Beside them stands one JSON text, which says what the file is, and the digest
-of each array. Invariants: `unpacked(packed(c)) == c`; what `unpacked` returns has been checked against its own spec and
+of each array. Version 2 is written only for a model with parameter groups or tracked state: buffers have no optimizer
+arrays, shorter rows of numbers are padded with zeros, and `state/N` holds the bytes of the N-th record.
+Invariants: `unpacked(packed(c)) == c`; what `unpacked` returns has been checked against its own spec and
 digests, in full, before anything else is done with it; it raises only CheckpointError. Must not know: clusters, file
 formats (`files.py`).
 """
@@ -21,13 +23,15 @@ import numpy.typing as npt
 from paramserver.wire.checksum import digest
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OPTIMIZERS
+from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
+from paramserver.wire.optimizers.groups import first_scalars
+from paramserver.wire.records import Record
 from paramserver.wire.spec import Codec, Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
 from paramserver.worker.errors import CheckpointError
 
 KIND = "paramserver checkpoint"
-VERSION = 1
-OPTIMIZER, SCALARS = "optimizer/", "optimizer/scalars"
+VERSION = 2
+OPTIMIZER, SCALARS, STATE = "optimizer/", "optimizer/scalars", "state/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 32 << 20
 """Of the JSON text: 65,536 tensors with names of 200 characters fit."""
@@ -51,10 +55,26 @@ class Checkpoint:
     scalars: npt.NDArray[np.float64]
     rates: tuple[tuple[int, float], ...] = ()
     origin: str = ""
+    records: tuple[Record, ...] = ()
 
     @property
     def nbytes(self) -> int:
         return self.weights.nbytes * (1 + len(self.slots)) + self.scalars.nbytes
+
+
+def initial_scalars(layout: Layout) -> npt.NDArray[np.float64]:
+    """The numbers of all blocks before the first update, a row per block, padded with zeros."""
+    rows = [first_scalars(layout, block) for block in range(layout.blocks)]
+    scalars = np.zeros((layout.blocks, max(map(len, rows))), np.float64)
+    for block, row in enumerate(rows):
+        scalars[block, : len(row)] = row
+    return scalars
+
+
+def weights_of(checkpoint: Checkpoint) -> Arrays:
+    """The weights and buffers alone, with tied tensors under all their names."""
+    views = Layout(checkpoint.spec).unflatten(checkpoint.weights)
+    return {name: views[one.name] for one in checkpoint.spec.tensors for name in (one.name, *one.aliases)}
 
 
 def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
@@ -62,19 +82,23 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     layout = Layout(checkpoint.spec)
     arrays: Arrays = dict(layout.unflatten(checkpoint.weights))
     for name, slot in zip(checkpoint.spec.optimizer.slots, checkpoint.slots, strict=True):
-        arrays |= {f"{OPTIMIZER}{name}/{tensor}": values for tensor, values in layout.unflatten(slot).items()}
+        views = layout.unflatten(slot)
+        arrays |= {f"{OPTIMIZER}{name}/{t.name}": views[t.name] for t in checkpoint.spec.tensors if not t.buffer}
+    arrays |= {f"{STATE}{at}": np.frombuffer(one.value, np.uint8) for at, one in enumerate(checkpoint.records)}
     if checkpoint.scalars.size:
         arrays[SCALARS] = checkpoint.scalars
     arrays = {name: np.ascontiguousarray(values).reshape(values.shape) for name, values in arrays.items()}
     text = {
         "kind": KIND,
-        "version": VERSION,
+        "version": VERSION if checkpoint.spec.param_groups or checkpoint.records else 1,
         "model": _spec_to_json(checkpoint.spec),
         "step": checkpoint.step,
         "learning_rates": [list(one) for one in checkpoint.rates],
         "origin": checkpoint.origin,
         "digests": {name: _digest(values) for name, values in arrays.items()},
     }
+    if checkpoint.records:
+        text["records"] = [[one.key, one.rank, one.step, len(one.value)] for one in checkpoint.records]
     return arrays, json.dumps(text)
 
 
@@ -89,9 +113,9 @@ def read_text(text: str) -> dict[str, Any]:
         raise CheckpointError("its description is no JSON", "the file is damaged, or not one of paramserver") from None
     if not isinstance(said, dict) or said.get("kind") != KIND:
         raise CheckpointError("it is no checkpoint of paramserver", "expected a file that `model.save` wrote")
-    if said.get("version") != VERSION:
+    if said.get("version") not in (1, VERSION):
         raise CheckpointError(
-            f"it is of version {str(said.get('version'))[:20]}, this program reads {VERSION}",
+            f"it is of version {str(said.get('version'))[:20]}, this program reads 1 and {VERSION}",
             "use a newer paramserver",
         )
     return said
@@ -105,7 +129,8 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         step, digests = said["step"], said["digests"]
         rates = tuple((at, rate) for at, rate in said["learning_rates"])
         origin = str(said["origin"])[:500]
-        numbers = [step, *(at for at, _ in rates)]
+        owners = [(str(key), rank, at, size) for key, rank, at, size in said.get("records", ())]
+        numbers = [step, *(at for at, _ in rates), *(number for owner in owners for number in owner[1:])]
         sound = all(type(one) is int and 0 <= one < STEP_MAX for one in numbers) and isinstance(digests, dict)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise CheckpointError(f"its description cannot be read: {error!r}"[:300], "the file is damaged") from None
@@ -120,20 +145,32 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
     layout = Layout(spec)
     names = spec.optimizer.slots
     expected: dict[str, tuple[tuple[int, ...], np.dtype[Any]]] = {t.name: (t.shape, FLOAT) for t in spec.tensors}
+    trained = [tensor for tensor in spec.tensors if not tensor.buffer]
     for name in names:
-        expected |= {f"{OPTIMIZER}{name}/{t.name}": (t.shape, FLOAT) for t in spec.tensors}
-    scalars = len(spec.optimizer.scalars)
-    if scalars:
-        expected[SCALARS] = ((layout.blocks, scalars), np.dtype("<f8"))
+        expected |= {f"{OPTIMIZER}{name}/{t.name}": (t.shape, FLOAT) for t in trained}
+    powers = initial_scalars(layout)
+    if powers.size:
+        expected[SCALARS] = (powers.shape, np.dtype("<f8"))
+    expected |= {f"{STATE}{at}": ((owner[3],), np.dtype(np.uint8)) for at, owner in enumerate(owners)}
     _check_arrays(arrays, expected, digests)
     parts = [layout.flatten({t.name: arrays[t.name] for t in spec.tensors})]
+    buffers = {t.name: np.broadcast_to(np.float32(0), t.shape) for t in spec.tensors if t.buffer}
     for name in names:
-        parts.append(layout.flatten({t.name: arrays[f"{OPTIMIZER}{name}/{t.name}"] for t in spec.tensors}))
-    powers = np.array(arrays[SCALARS], np.float64) if scalars else np.empty((layout.blocks, 0), np.float64)
+        parts.append(layout.flatten({t.name: arrays[f"{OPTIMIZER}{name}/{t.name}"] for t in trained} | buffers))
+    if powers.size:
+        powers = np.array(arrays[SCALARS], np.float64)
     if spec.non_finite is not NonFinite.ALLOW:
-        _check_finite(arrays, expected)
+        _check_finite(arrays, {name: form for name, form in expected.items() if name not in buffers})
+    records = tuple(Record(*owner[:3], arrays[f"{STATE}{at}"].tobytes()) for at, owner in enumerate(owners))
     return Checkpoint(
-        spec=spec, step=step, weights=parts[0], slots=tuple(parts[1:]), scalars=powers, rates=rates, origin=origin
+        spec=spec,
+        step=step,
+        weights=parts[0],
+        slots=tuple(parts[1:]),
+        scalars=powers,
+        rates=rates,
+        origin=origin,
+        records=records,
     )
 
 
@@ -188,22 +225,39 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
             if spec.mode is Mode.FIXED
             else {"mode": spec.mode.name, "min_workers": spec.min_workers, "grace_ms": spec.grace_ms}
         ),
+        **(_groups_to_json(spec) if spec.param_groups else {}),
     }
+
+
+def _groups_to_json(spec: ModelSpec) -> dict[str, Any]:
+    return {
+        "param_groups": [{"kind": group.kind, **group.numbers()} for group in spec.param_groups],
+        "tensors": [[one.name, list(one.shape), one.group, one.buffer, list(one.aliases)] for one in spec.tensors],
+    }
+
+
+def _optimizer_from_json(said: Mapping[str, Any]) -> OptimizerSpec:
+    numbers = dict(said)
+    made = OPTIMIZERS[numbers.pop("kind")]
+    if not all(isinstance(one, bool | int | float) for one in numbers.values()):
+        raise ValueError("numbers expected")
+    return made.of(numbers)
+
+
+def _tensor_from_json(name: Any, shape: Any, group: Any = 0, buffer: Any = False, aliases: Any = ()) -> TensorSpec:
+    return TensorSpec(str(name), tuple(shape), group=int(group), buffer=bool(buffer), aliases=tuple(map(str, aliases)))
 
 
 def _spec_from_json(said: Mapping[str, Any]) -> ModelSpec:
     """Not yet validated. Raises KeyError, TypeError, ValueError."""
-    optimizer = dict(said["optimizer"])
-    made = OPTIMIZERS[optimizer.pop("kind")]
     numbers = (said["ranks"], said["block_bytes"])
-    if not all(type(one) is int for one in numbers) or not all(
-        isinstance(one, bool | int | float) for one in optimizer.values()
-    ):
+    if not all(type(one) is int for one in numbers):
         raise ValueError("numbers expected")
     return ModelSpec(
         name=str(said["name"]),
-        tensors=tuple(TensorSpec(str(name), tuple(shape)) for name, shape in said["tensors"]),
-        optimizer=made.of(optimizer),
+        tensors=tuple(_tensor_from_json(*one) for one in said["tensors"]),
+        optimizer=_optimizer_from_json(said["optimizer"]),
+        param_groups=tuple(map(_optimizer_from_json, said.get("param_groups", ()))),
         ranks=numbers[0],
         reduction=Reduction[said["reduction"]],
         non_finite=NonFinite[said["non_finite"]],

@@ -20,13 +20,14 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, packed, unpacked
+from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, packed, unpacked, weights_of
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 SAFETENSORS, NPZ = ".safetensors", ".npz"
 TEXT = "paramserver"
 """Key of the text in a safetensors header; in .npz the member `/paramserver`, a name that no tensor can have."""
 _TEXT_MEMBER = f"/{TEXT}"
+_NO_CHECKPOINT = "expected a file that `model.save` wrote, without --weights-only"
 
 
 def check_path(path: str | os.PathLike[str], *, reading: bool) -> Path:
@@ -66,9 +67,9 @@ def _kind(path: Path) -> str:
     return path.suffix.lower()
 
 
-def write(path: Path, checkpoint: Checkpoint) -> int:
+def write(path: Path, checkpoint: Checkpoint, *, weights_only: bool = False) -> int:
     """Write the file atomically, in place of any that was there. Returns its size in bytes. Raises CheckpointError."""
-    arrays, text = packed(checkpoint)
+    arrays, text = (weights_of(checkpoint), None) if weights_only else packed(checkpoint)
     try:
         with _replacing(path) as temporary:
             if _kind(path) == SAFETENSORS:
@@ -137,10 +138,10 @@ def _safetensors() -> Any:
         ) from None
 
 
-def _write_safetensors(path: Path, arrays: Arrays, text: str) -> None:
+def _write_safetensors(path: Path, arrays: Arrays, text: str | None) -> None:
     """Raises OSError for errors of the disk, as the other writer does."""
     try:
-        _safetensors().save_file(arrays, path, metadata={TEXT: text})
+        _safetensors().save_file(arrays, path, metadata={"format": "pt"} if text is None else {TEXT: text})
     except import_module("safetensors").SafetensorError as error:
         raise OSError(str(error)) from None
 
@@ -152,7 +153,7 @@ def _read_safetensors(path: Path) -> tuple[Arrays, str]:
         with library.safe_open(path, framework="numpy") as file:
             text = (file.metadata() or {}).get(TEXT)
             if text is None:
-                raise CheckpointError("it is no checkpoint of paramserver", "expected a file that `model.save` wrote")
+                raise CheckpointError("it is no checkpoint of paramserver", _NO_CHECKPOINT)
             return {name: file.get_tensor(name) for name in file.keys()}, text  # noqa: SIM118
     except library.SafetensorError as error:
         raise CheckpointError(f"it is no whole safetensors file: {str(error)[:200]}", "the file is damaged") from None
@@ -163,10 +164,11 @@ def _read_safetensors(path: Path) -> tuple[Arrays, str]:
 # --- .npz -----------------------------------------------------------------------------------------------------------
 
 
-def _write_npz(path: Path, arrays: Arrays, text: str) -> None:
+def _write_npz(path: Path, arrays: Arrays, text: str | None) -> None:
     """As `np.savez`, which cannot be used: it takes names as keywords, and a tensor may be called `file`."""
     with zipfile.ZipFile(path, "w", zipfile.ZIP_STORED, allowZip64=True) as archive:
-        for name, values in (*arrays.items(), (_TEXT_MEMBER, np.frombuffer(text.encode(), np.uint8))):
+        described = {} if text is None else {_TEXT_MEMBER: np.frombuffer(text.encode(), np.uint8)}
+        for name, values in (arrays | described).items():
             with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
                 np.lib.format.write_array(member, values, allow_pickle=False)
 
@@ -175,7 +177,7 @@ def _read_npz(path: Path) -> tuple[Arrays, str]:
     try:
         with zipfile.ZipFile(path) as archive:
             if f"{_TEXT_MEMBER}.npy" not in archive.namelist():
-                raise CheckpointError("it is no checkpoint of paramserver", "expected a file that `model.save` wrote")
+                raise CheckpointError("it is no checkpoint of paramserver", _NO_CHECKPOINT)
             names = [name.removesuffix(".npy") for name in archive.namelist() if name.endswith(".npy")]
             if any(archive.getinfo(name).compress_type != zipfile.ZIP_STORED for name in archive.namelist()):
                 raise CheckpointError("it is compressed, which no checkpoint of paramserver is")

@@ -20,6 +20,7 @@ from paramserver.wire.layout import Flat, Layout
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Catalogue, Description, LoadGrant
 from paramserver.worker.cluster.discovery import Cluster
+from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError
@@ -87,7 +88,7 @@ class Loader:
         self, grant: LoadGrant, checkpoint: Checkpoint, layout: Layout, progress: Progress, open_: Open
     ) -> Description:
         parts: tuple[Flat, ...] = (checkpoint.weights, *checkpoint.slots)
-        total, done = sum(part.nbytes for part in parts), 0
+        total, done = 4 * (layout.elements + len(checkpoint.slots) * layout.trained_elements), 0
         progress(done, total)
 
         def stored(blocks: int) -> None:
@@ -101,6 +102,9 @@ class Loader:
                 self._cluster, grant.model, grant.epoch, self._catalogue, part=place, scalars=scalars, stored=stored
             )
             await self._sender.send(self._network, self._routes, part, layout)
+        values = RankValues(self._network, self._cluster, self._routes, self._catalogue, grant.model)
+        for record in checkpoint.records:
+            await values.put(None, record)
         return await open_(grant.model, grant.epoch)
 
     async def _renew(self, grant: LoadGrant) -> Description:

@@ -15,9 +15,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.wire.records import Record
+from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
 from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
 from paramserver.worker.cluster.discovery import Cluster
+from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.tasks import beside
@@ -56,6 +58,8 @@ class Saver:
         self._catalogue = catalogue
         self._replicas = replicas
         self._puller: Puller | None = None
+        self.weights_only = False
+        """Whether to leave out the state of the optimizer and of the ranks."""
         self.step: int | None = None
         self.model: Description | None = None
         """The model that is saved."""
@@ -94,7 +98,7 @@ class Saver:
         async with self._released(model, pin):
             self.step = pin.step
             pulling = self._pull(model, pin, progress)
-            weights, slots, scalars = await beside(pulling, self._keep(model, pin))
+            weights, slots, scalars, records = await beside(pulling, self._keep(model, pin))
             known = await rates()
         return Checkpoint(
             spec=model.spec,
@@ -102,16 +106,18 @@ class Saver:
             weights=weights,
             slots=slots,
             scalars=scalars,
+            records=records,
             rates=needed_rates(known, pin.step),
             origin=f"cluster {self._cluster.identity.hex()}, model {model.model}, generation {model.generation}",
         )
 
     async def _pull(
         self, model: Description, pin: PinGrant, progress: Progress
-    ) -> tuple[Flat, tuple[Flat, ...], np.ndarray]:
+    ) -> tuple[Flat, tuple[Flat, ...], np.ndarray, tuple[Record, ...]]:
         layout = Layout(model.spec)
-        parts = [np.empty(layout.elements, FLOAT) for _ in range(1 + len(model.spec.optimizer.slots))]
-        total, done = sum(part.nbytes for part in parts), 0
+        slots = 0 if self.weights_only else len(model.spec.optimizer.slots)
+        parts = [np.zeros(layout.elements, FLOAT) for _ in range(1 + slots)]
+        total, done = FLOAT.itemsize * (layout.elements + slots * layout.trained_elements), 0
         progress(done, total)
 
         def arrived(size: int) -> None:
@@ -129,13 +135,19 @@ class Saver:
             arrived=arrived,
             unknown=lambda: self._catalogue.check_exists(model),
         )
-        numbers = len(model.spec.optimizer.scalars)
-        scalars = np.empty((layout.blocks, numbers), np.float64)
+        scalars = initial_scalars(layout)
+        numbers, tracked = min(1, scalars.shape[1]), False
         for place, part in enumerate(parts):
-            got = await self._puller.pull(Want(version=pin.step, part=place, pinned=True, numbers=numbers), part)
-            for block, one in got.items():
-                scalars[block] = one.scalars
-        return parts[0], tuple(parts[1:]), scalars
+            want = Want(version=pin.step, part=place, pinned=True, numbers=numbers)
+            blocks = range(layout.trained_blocks) if place and layout.trained_blocks < layout.blocks else None
+            for block, one in (await self._puller.pull(want, part, blocks)).items():
+                scalars[block, : len(one.scalars)] = one.scalars
+                tracked |= one.records
+        records: tuple[Record, ...] = ()
+        if tracked and not self.weights_only:
+            values = RankValues(self._network, self._cluster, self._routes, self._catalogue, model)
+            records = await values.all(pin.step)
+        return parts[0], tuple(parts[1:]), scalars, records
 
     @contextlib.asynccontextmanager
     async def _released(self, model: Description, pin: PinGrant) -> AsyncIterator[None]:

@@ -21,19 +21,14 @@ from paramserver.wire.layout import Layout
 from paramserver.wire.protos import View, check_spec_size, spec_from_proto, spec_to_proto, view_from_proto
 from paramserver.wire.spec import ModelSpec
 from paramserver.worker.cluster.discovery import Cluster
-from paramserver.worker.cluster.routing import Route, Routes
+from paramserver.worker.cluster.leader_calls import LeaderCalls
+from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError
 from paramserver.worker.transport.network import Method, Network
-from paramserver.worker.transport.refusals import to_error, transient
-from paramserver.worker.transport.retry import Backoff, BackoffOptions
+from paramserver.worker.transport.refusals import to_error
 
 GROUP = 0
-ATTEMPT_TIMEOUT_S = 5.0
-"""Of one attempt at one server, where claims and opens wait until every data group has followed."""
-CUT_ATTEMPT_TIMEOUT_S = 30.0
-"""A cut waits until the groups have a pin of every model, which takes some milliseconds each."""
-BACKOFF = BackoffOptions(first_ms=10, most_ms=250)
 
 T = TypeVar("T")
 
@@ -184,9 +179,7 @@ class Catalogue:
     """Group 0 for one client."""
 
     def __init__(self, network: Network, cluster: Cluster, routes: Routes, session: Session, name: str) -> None:
-        self._network = network
-        self._cluster = cluster
-        self._routes = routes
+        self._calls = LeaderCalls(network, cluster, routes, GROUP)
         self._session = session
         self._name = name
         self._sequence = session.first_sequence
@@ -195,8 +188,11 @@ class Catalogue:
         self._opening = asyncio.Lock()
         self._spec: tuple[bytes, ModelSpec] | None = None
         """The spec that was described last, after its bytes."""
-        self.problem = ""
+
+    @property
+    def problem(self) -> str:
         """Why the last attempt of the call in progress failed; empty once one succeeded."""
+        return self._calls.problem
 
     # --- calls
 
@@ -433,7 +429,7 @@ class Catalogue:
             while True:
                 request.session = await self._open_session()
                 try:
-                    return await self._try(method, request, final)
+                    return await self._calls.call(method, request, final)
                 except Refusal as refusal:
                     if refusal.reason is not Reason.UNKNOWN_SESSION:
                         raise to_error(refusal) from None
@@ -452,68 +448,9 @@ class Catalogue:
 
     async def _call(self, method: Method, request: Any) -> Any:
         try:
-            return await self._try(method, request)
+            return await self._calls.call(method, request)
         except Refusal as refusal:
             raise to_error(refusal) from None
-
-    # --- attempts
-
-    async def _try(self, method: Method, request: Any, final: frozenset[Reason] = frozenset()) -> Any:
-        """Try until there is an answer, or a Refusal that is final by itself or because its reason is in `final`."""
-        backoff = Backoff(BACKOFF, budget=self._routes.retries)
-        timeout_s = CUT_ATTEMPT_TIMEOUT_S if method is Method.BACKUP else ATTEMPT_TIMEOUT_S
-        turn = 0
-        while True:
-            route = self._routes.get(GROUP)
-            if route is None or route.suspect:
-                route = self._anyone(turn)
-                turn += 1
-            try:
-                answer = await self._unless_moved(route, self._network.call(route.address, method, request, timeout_s))
-            except Refusal as refusal:
-                if refusal.reason in final or not transient(refusal):
-                    raise
-                if not (self.problem and refusal.reason is Reason.NOT_LEADER and refusal.leader_address):
-                    self.problem = refusal.message  # what the leader said explains more than the way back to it
-                self._routes.suspect(route)
-                if refusal.reason is Reason.NOT_LEADER and self._routes.hint(
-                    group=GROUP, term=refusal.term, address=refusal.leader_address
-                ):
-                    continue
-                await self._routes.wait_for_news(GROUP, backoff.next_s(refusal.retry_after_ms))
-            except _Moved:
-                continue
-            else:
-                self.problem = ""
-                return answer
-
-    def _anyone(self, turn: int) -> Route:
-        """A member of group 0 to ask when no leader is known. One that does not lead names the leader."""
-        addresses = self._cluster.addresses(GROUP)
-        known = self._routes.get(GROUP)
-        return Route(GROUP, 0 if known is None else known.term, addresses[turn % len(addresses)])
-
-    async def _unless_moved(self, route: Route, call: Awaitable[T]) -> T:
-        """The call's answer. Raises _Moved when group 0 gets another leader meanwhile."""
-        calling: asyncio.Future[T] = asyncio.ensure_future(call)
-        moving = asyncio.ensure_future(self._later_term(route))
-        both: list[asyncio.Future[Any]] = [calling, moving]
-        try:
-            await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
-            if calling.done():
-                return calling.result()
-            raise _Moved
-        finally:
-            for task in both:
-                task.cancel()
-            await asyncio.gather(*both, return_exceptions=True)
-
-    async def _later_term(self, route: Route) -> None:
-        while True:
-            known = self._routes.get(GROUP)
-            if known is not None and known.term > route.term:
-                return
-            await self._routes.wait_for_news(GROUP)
 
 
 def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[Round]:
@@ -542,10 +479,6 @@ def _checked(spec: ModelSpec) -> Any:
     except Refusal as refusal:
         raise to_error(refusal) from None
     return message
-
-
-class _Moved(Exception):
-    pass
 
 
 def rates_of(message: Any) -> tuple[tuple[int, float], ...]:

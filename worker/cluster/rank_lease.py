@@ -108,6 +108,12 @@ class RankLease:
             await self._claim()
             self._changed()
 
+    async def claim_again(self) -> None:
+        """Take the rank under a new lease epoch. The view changes, so all leaders drop their sums (S8 views)."""
+        async with self._claiming:
+            await self._claim()
+            self._changed()
+
     async def _claim(self) -> int:
         grant = await self._catalogue.claim_rank(self._model, self.rank)
         self._grant = grant

@@ -19,6 +19,7 @@ import os
 import re
 import secrets
 import stat
+import weakref
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -87,6 +88,9 @@ def default_path(cluster: str, model: str, rank: int) -> Path:
     return Path(state).expanduser() / "paramserver" / f"{cluster[:12]}-{safe}-{digest}-rank{rank}.session"
 
 
+_open: weakref.WeakSet[SessionFile] = weakref.WeakSet()
+
+
 class SessionFile:
     """An open, locked session file. `close()` unlocks it."""
 
@@ -94,6 +98,7 @@ class SessionFile:
         self.path = path
         self.session = session
         self._lock: int | None = lock
+        _open.add(self)
 
     @classmethod
     def open(
@@ -164,6 +169,11 @@ def _take_lock(path: Path) -> int:
         if error.errno not in (errno.EAGAIN, errno.EACCES):
             raise SessionFileError(
                 f"session file {path}: {error.strerror}", "it needs a place with file locks"
+            ) from None
+        if any(one.path == path and one._lock is not None for one in list(_open)):
+            raise SessionFileError(
+                f"session file {path} is in use by another client of this process",
+                "call paramserver.connect() once, and pass that client to each optimizer as servers=",
             ) from None
         raise SessionFileError(
             f"session file {path} is in use by another process",

@@ -28,6 +28,8 @@ def copy_block(frame: BlockFrame, layout: Layout, target: Values | HeldBlocks, c
     encoded `target` gets the bytes as they came, and so does `HeldBlocks`, which only keeps a reference.
 
     Raises ChecksumMismatch for damaged bytes, ProtocolError for anything else that is wrong with them."""
+    if layout.holds_buffers(frame.block):
+        codec = Codec.FP32
     if frame.codec is not codec:
         # Its weights would differ in bits from what other ranks compute with, and this rank after a restart.
         raise ProtocolError(

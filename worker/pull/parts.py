@@ -23,6 +23,8 @@ class Part:
     blocks: frozenset[int]
     spans: tuple[slice, ...]
     gaps: tuple[slice, ...]
+    others: frozenset[int] = frozenset()
+    """The positions of all other tensors of the model."""
 
     def clear_gaps(self, flat: Flat) -> None:
         for gap in self.gaps:
@@ -59,9 +61,8 @@ class Parts:
 
     def _part(self, positions: list[int]) -> Part:
         layout = self._layout
-        size = layout.block_elements_full
         places = [layout.tensor_slice(position) for position in positions]
-        blocks = {block for place in places for block in range(place.start // size, (place.stop - 1) // size + 1)}
+        blocks = {block for place in places for block in layout.blocks_of(place)}
         spans = _joined(layout.block_slice(block) for block in sorted(blocks))
         covered = _joined(places)
         gaps: list[slice] = []
@@ -75,7 +76,8 @@ class Parts:
             if at < span.stop:
                 gaps.append(slice(at, span.stop))
         names = tuple(layout.spec.tensors[position].name for position in positions)
-        return Part(names, frozenset(blocks), tuple(spans), tuple(gaps))
+        others = frozenset(range(len(layout.spec.tensors))).difference(positions)
+        return Part(names, frozenset(blocks), tuple(spans), tuple(gaps), others)
 
 
 def _joined(pieces: Iterable[slice]) -> list[slice]:

@@ -88,6 +88,7 @@ class PulledBlock(NamedTuple):
     age_ms: int = 0
     fresh: bool = True
     scalars: tuple[float, ...] = ()
+    records: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,7 +240,9 @@ class Puller:
                         silence_s = WAIT_S
                         continue
                     fresh = self._take(frame, missing, want, order.target)
-                    order.got[frame.block] = PulledBlock(frame.version, frame.age_ms, fresh, frame.scalars)
+                    order.got[frame.block] = PulledBlock(
+                        frame.version, frame.age_ms, fresh, frame.scalars, frame.records
+                    )
                     arrived = self._layout.block_bytes(frame.block)
                     outstanding -= arrived
                     self._replicas.count_arrived(address, arrived)

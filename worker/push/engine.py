@@ -12,11 +12,12 @@ import asyncio
 import contextlib
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TypeVar
 
 from paramserver.wire.codecs import Codec, Values
 from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import Hello, PushKind
+from paramserver.wire.frames import NO_NORM, Hello, PushKind
 from paramserver.wire.gradient_codecs import PushCodec
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
@@ -24,6 +25,7 @@ from paramserver.wire.spec import GradientCodec, Mode
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster, Watchers
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
+from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.consistency import ANY, Consistency
@@ -31,6 +33,7 @@ from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, 
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.puller import PulledBlock, Puller, Want
 from paramserver.worker.pull.replicas import Replicas
+from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.stream import GroupPusher
@@ -57,6 +60,8 @@ class StepInFlight:
     tensors: Target | None
     parts: dict[int, GroupStep]
     done: asyncio.Future[None]
+    control: StepControl
+    gradient: bool
     pending: set[int] = field(default_factory=set)
     ready: set[int] | None = None
     waiters: int = 0
@@ -103,6 +108,11 @@ class Engine:
         self._feedback = ErrorFeedback(self.layout, codec) if isinstance(codec, GradientCodec) else None
         self.step = 0
         """The next step to compute. This rank has seen every block at this version."""
+        self.norm = NO_NORM
+        """The gradient norm of the last step that this handle finished, or SKIPPED."""
+        self.identical = False
+        """Whether all ranks sent the same gradient in that step."""
+        self._resumed_step: int | None = None
         self._seen = 0
         self._lease: RankLease | None = None
         self._pushers: dict[int, GroupPusher] = {}
@@ -120,6 +130,10 @@ class Engine:
         self._failure: ParameterServerError | None = None
         self._finishing: dict[asyncio.Task[None], None] = {}
 
+    @cached_property
+    def values(self) -> RankValues:
+        return RankValues(self._network, self._cluster, self._routes, self._catalogue, self.model)
+
     @property
     def servers(self) -> list[str]:
         """Addresses of the cluster's nodes."""
@@ -132,6 +146,7 @@ class Engine:
         lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
         self.step = self._seen = await lease.claim()
         self._lease = lease
+        self._resumed_step = self.step if lease.lease_epoch > 1 else None
         lease.start()
         for shard in self.model.shards:
             pusher = GroupPusher(shard.group, network=self._network, routes=self._routes, owner=self)
@@ -149,6 +164,11 @@ class Engine:
     @property
     def rank(self) -> int | None:
         return self._lease.rank if self._lease is not None else None
+
+    @property
+    def lease(self) -> RankLease:
+        """Raises FailedPrecondition if this handle holds no rank."""
+        return self._held()
 
     def _lease_changed(self) -> None:
         for pusher in self._pushers.values():
@@ -170,6 +190,7 @@ class Engine:
         tensors: Target | None,
         empty: Collection[int] = (),
         ready: set[int] | None = None,
+        control: StepControl | None = None,
     ) -> StepInFlight:
         """Begin to push a step.
 
@@ -177,7 +198,8 @@ class Engine:
         tensors: where the weights after the step are put; None: none are sent back.
         empty: blocks that this rank has no gradient for.
         ready: blocks whose gradient is final; `hand_over` adds the others, and until then they may still be added to
-            `empty`. None: all blocks are ready."""
+            `empty`. None: all blocks are ready.
+        control: what is sent with the gradient. Its `submit` must be called, now or later."""
         self.check()
         if self._lease is None:
             raise FailedPrecondition("this handle holds no rank", "open the model with rank=...")
@@ -187,6 +209,8 @@ class Engine:
             raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {self.step}")
         if self._feedback is not None:
             self._feedback.begin(step)
+        control = control or StepControl(self.layout)
+        control.changed = self._nudge
         parts = {
             shard.group: GroupStep(
                 step=step,
@@ -201,11 +225,14 @@ class Engine:
                 feedback=self._feedback,
                 empty=empty,
                 ready=ready,
+                control=control,
             )
             for shard in self.model.shards
         }
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        flight = StepInFlight(step, tensors, parts, done, pending=set(parts), ready=ready)
+        flight = StepInFlight(
+            step, tensors, parts, done, control, gradient is not None, pending=set(parts), ready=ready
+        )
         self._flight = flight
         if self._pass_over(flight):
             return flight
@@ -220,8 +247,30 @@ class Engine:
         flight = self._flight
         if flight is not None and flight.ready is not None:
             flight.ready.update(blocks)
+            self._nudge()
+
+    def _nudge(self) -> None:
+        for pusher in self._pushers.values():
+            pusher.nudge()
+
+    @property
+    def can_hold(self) -> bool:
+        """Whether all leaders are known to hold sums when a step asks them to."""
+        return all(pusher.holds for pusher in self._pushers.values())
+
+    async def withdraw(self) -> None:
+        """Take back a step that was begun with a hold and not submitted (S15 held-sums). It may be begun again."""
+        flight = self._flight
+        if flight is not None and self.in_flight:
             for pusher in self._pushers.values():
-                pusher.nudge()
+                pusher.drop()
+            await self._held().claim_again()
+            if self._held().step == flight.step and len(flight.unacknowledged) < self.layout.blocks:
+                cause = f"a server of an older version applied a part of step {flight.step} before it was submitted"
+                self._fail(FailedPrecondition(cause, "upgrade all servers, or pass overlap=False"))
+            elif not self._finishing:
+                self._flight = None
+        self.check()
 
     async def wait(self, budget: Budget) -> StepInFlight:
         """Wait until the step in flight is done, and return it; if none is in flight, the last one. Raises
@@ -260,6 +309,7 @@ class Engine:
             # Each frame says whether it wants weights back. This lets servers encode them before they are asked for.
             want_weights=self.weights_codec is not Codec.FP32,
             weights_codec=self.weights_codec,
+            resumed_step=self._resumed_step,
         )
 
     def group_complete(self, group: int) -> None:
@@ -349,6 +399,8 @@ class Engine:
 
     def _finish(self, flight: StepInFlight) -> None:
         self.step = self._seen = flight.version
+        self.norm = flight.control.norm
+        self.identical = flight.control.identical and flight.gradient and not flight.unacknowledged
         if flight.tensors is not None:
             _mark(flight.tensors, dict.fromkeys(range(self.layout.blocks), PulledBlock(self.step)))
         if not flight.done.done():

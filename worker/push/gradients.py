@@ -85,8 +85,10 @@ class GradientPreparer:
         self._trained: Part | None = None
         self._zeros: dict[str, npt.NDArray[np.float32]] = {}
         """Zeros for each frozen tensor, in its shape."""
-        if frozen:
-            self._freeze(frozen)
+        self._buffers = {tensor.name: at for at, tensor in enumerate(layout.spec.tensors) if tensor.buffer}
+        """The position of each buffer. Buffers have no gradient, so they are handled like frozen tensors."""
+        if frozen or self._buffers:
+            self._freeze([*frozen, *self._buffers] if self._buffers else frozen)
         self.counts = Counts()
         self.accumulated = 0
         """Number of gradients in the sum."""
@@ -97,6 +99,11 @@ class GradientPreparer:
     def frozen(self) -> Collection[str]:
         """Names of the tensors whose gradients are never pushed."""
         return self._zeros.keys()
+
+    @property
+    def trained(self) -> Part | None:
+        """The tensors that have gradients; None: all."""
+        return self._trained
 
     @property
     def piecewise(self) -> bool:
@@ -172,7 +179,7 @@ class GradientPreparer:
         self._trained = Parts(self._layout).of(trained)
         shared = ours.blocks & self._trained.blocks
         decay = self._layout.spec.optimizer.weight_decay
-        if shared and decay:
+        if shared and decay and not self._layout.spec.param_groups:
             raise InvalidArgument(
                 f"frozen: blocks {ranges(shared)} hold trained tensors, too, where weight decay {decay:g} is of all",
                 "expected frozen tensors that fill their blocks, or an optimizer without weight decay",
@@ -185,7 +192,25 @@ class GradientPreparer:
         given = [name for name in self._zeros if name in gradients]
         if given:
             text = listed(f"tensor {name!r}: expected nothing, for it is frozen, received an array" for name in given)
-            raise InvalidArgument(text)
+            raise InvalidArgument(text, "buffers are passed as buffers=" if self._buffers.keys() & set(given) else "")
+
+    def buffers(self, values: Mapping[str, Any] | None) -> tuple[set[int], Flat | None]:
+        """Copy new values of buffers. Returns their positions, and the elements that follow the trained ones. Raises
+        InvalidArgument."""
+        if not values:
+            return set(), None
+        layout = self._layout
+        flat = np.zeros(layout.elements - layout.trained_elements, FLOAT)
+        for name, value in on_host(values, "buffers").items():
+            if name not in self._buffers:
+                raise InvalidArgument(f"buffers: the model has no buffer {name!r}", "name it in Client.model(buffers=)")
+            array, position = np.asarray(value), self._buffers[name]
+            shape, place = layout.spec.tensors[position].shape, layout.tensor_slice(position)
+            if array.shape != shape or array.dtype.kind != "f":
+                received = f"{array.dtype} of shape {array.shape}"
+                raise InvalidArgument(f"buffer {name!r}: expected floats of shape {shape}, received {received}")
+            flat[place.start - layout.trained_elements : place.stop - layout.trained_elements] = array.reshape(-1)
+        return {self._buffers[name] for name in values}, flat
 
     # --- gathering
 
@@ -212,7 +237,7 @@ class GradientPreparer:
     def _all(self, gradients: Mapping[str, Any], into: Flat | None = None) -> Flat:
         layout = self._layout
         if isinstance(gradients, Tensors) and gradients.whole and gradients.flat.shape == (layout.elements,):
-            if not self._zeros:
+            if len(self._zeros) == len(self._buffers):
                 return gradients.flat
             gradients = {name: array for name, array in gradients.items() if name not in self._zeros}
         host = on_host(gradients)

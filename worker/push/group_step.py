@@ -9,6 +9,7 @@ and if its bytes have the checksum that it names. Must not know: streams, leader
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -19,9 +20,11 @@ from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.wire.gradient_codecs import PushCodec, encode
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
+from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.worker.errors import ProtocolError, StepPassed
 from paramserver.worker.pull.blocks import copy_block
 from paramserver.worker.pull.destination import HeldBlocks
+from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
 
 
@@ -46,6 +49,7 @@ class GroupStep:
         part: int = 0,
         scalars: npt.NDArray[np.float64] | None = None,
         acknowledged: Callable[[int], None] = lambda _: None,
+        control: StepControl | None = None,
     ) -> None:
         """gradient: (elements,) of the whole model, as `wire.layout` lays it out, as float32 or encoded in `codec`;
             None for kinds without payload.
@@ -56,7 +60,8 @@ class GroupStep:
         ready: blocks that may be sent; the first one that is missing holds back all behind it. None: all may.
         part, scalars: of a checkpoint: which array this is (0: the weights, n: the optimizer's n-th), and the numbers
             that the optimizer keeps for each block (blocks, numbers).
-        acknowledged: called with each block that is acknowledged."""
+        acknowledged: called with each block that is acknowledged.
+        control: what is sent with the gradient, shared by all groups."""
         if isinstance(gradient, Encoded) and gradient.codec is not codec:
             raise ValueError(f"a gradient in {gradient.codec.name}, where {codec.name} is sent")
         self._part = part
@@ -81,12 +86,27 @@ class GroupStep:
         self.duplicates = 0
         """Number of blocks that the servers had applied before this push of them arrived."""
         self._cursor = first
+        self._control = control or StepControl(layout)
+        self._released: tuple[int, float] | None = None
+        """The release that the current stream has sent."""
 
     # --- sending
 
     def rewind(self) -> None:
         """For a new stream: begin again at the lowest unacknowledged block."""
-        self._cursor = self._first
+        self._cursor, self._released = self._first, None
+
+    @property
+    def release_due(self) -> bool:
+        return self._control.release not in (None, self._released)
+
+    def next_release(self) -> PushFrame | None:
+        """The step's release, if it is due and this stream has not sent it yet."""
+        release = self._control.release
+        if release is None or not self.release_due:
+            return None
+        self._released = release
+        return PushFrame(block=self._first, step=self.step, kind=PushKind.RELEASE, view=release[0], norm=release[1])
 
     def next_frame(self) -> PushFrame | None:
         """The next block that this stream has not sent yet; None if there is none, or it is not ready."""
@@ -100,14 +120,29 @@ class GroupStep:
         return None
 
     def _frame(self, block: int) -> PushFrame:
-        want = self._weights is not None
+        control, layout = self._control, self._layout
+        frame = partial(
+            PushFrame,
+            block=block,
+            step=self.step,
+            want_weights=self._weights is not None,
+            plan=control.plan,
+            hold=control.holds,
+        )
+        absent = control.absent_in(block)
+        if layout.holds_buffers(block) and self.kind is not PushKind.INITIAL:
+            if control.buffers is None or absent.bit_count() == len(layout.tensors_in(block)):
+                return frame(kind=PushKind.EMPTY)
+            place, start = layout.block_slice(block), layout.trained_elements
+            payload = encode(Codec.FP32, control.buffers[place.start - start : place.stop - start])
+            return frame(crc=crc32c(payload), payload=payload, absent=absent)
         if self._gradient is None:
-            return PushFrame(block=block, step=self.step, kind=self.kind, want_weights=want)
+            return frame(kind=self.kind)
         if block in self._empty:
-            return PushFrame(block=block, step=self.step, kind=PushKind.EMPTY, want_weights=want)
+            return frame(kind=PushKind.EMPTY)
         encoded = self._encoded.get(block)
         if encoded is None:
-            place = self._layout.block_slice(block)
+            place = layout.block_slice(block)
             if isinstance(self._gradient, Encoded):
                 payload = self._gradient.shorts[place].data.cast("B")
             elif self._feedback is not None:
@@ -116,15 +151,14 @@ class GroupStep:
                 payload = encode(self._codec, self._gradient[place])
             encoded = self._encoded[block] = (payload, crc32c(payload))
         payload, crc = encoded
-        return PushFrame(
-            block=block,
-            step=self.step,
+        scalars = () if self._scalars is None else self._scalars[block, : len(first_scalars(layout, block))].tolist()
+        return frame(
             kind=self.kind,
             codec=self._codec,
             crc=crc,
-            want_weights=want,
             part=self._part,
-            scalars=() if self._scalars is None else tuple(self._scalars[block].tolist()),
+            scalars=tuple(scalars),
+            absent=absent,
             payload=payload,
         )
 
@@ -135,10 +169,13 @@ class GroupStep:
 
         Raises StepPassed when the block is beyond this step, ProtocolError for an answer that no correct server gives.
         """
-        if frame.step != self.step or frame.status is BlockStatus.STREAM_OPEN:
+        if frame.step != self.step or frame.status in (BlockStatus.STREAM_OPEN, BlockStatus.RELEASED):
             return False
         if not self._first <= frame.block < self._end:
             raise ProtocolError(f"a server answered for block {frame.block}, which is not in its group")
+        if frame.status is BlockStatus.SUMMED:
+            self._control.summed(frame)
+            return False
         if self.kind is PushKind.INITIAL:
             if frame.status is not BlockStatus.STORED:
                 raise ProtocolError(f"a server answered initial values with {frame.status.name}")
@@ -158,6 +195,7 @@ class GroupStep:
         if self._feedback is not None:
             self._feedback.acknowledged(frame.block)
         self._acknowledged(frame.block)
+        self._control.applied(frame)
         return True
 
     def _check_version(self, frame: BlockFrame) -> None:

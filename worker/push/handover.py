@@ -14,18 +14,19 @@ know: streams, the caller's threads.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import numpy as np
 
 from paramserver.wire.frames import PushKind
-from paramserver.wire.layout import Layout
+from paramserver.wire.layout import Flat, Layout
 from paramserver.wire.listing import listed
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.futures import Future
 from paramserver.worker.pull.destination import Target
+from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import GradientPreparer
 from paramserver.worker.tensors import Tensors
@@ -36,17 +37,17 @@ class BlockProgress:
     """Which blocks are complete. Counts their elements, so every tensor must be added exactly once."""
 
     def __init__(self, layout: Layout) -> None:
-        self._size = layout.block_elements_full
+        self._layout = layout
         self._left = [layout.block_elements(block) for block in range(layout.blocks)]
         self._given: set[int] = set()
 
     def add(self, place: slice, *, zeros: bool = False) -> list[int]:
         """Count these elements of the flat space, and return the blocks that this completes. `zeros`: a frozen tensor,
         for which no gradient is given."""
-        size = self._size
         whole = []
-        for block in range(place.start // size, (place.stop - 1) // size + 1):
-            low, high = max(place.start, block * size), min(place.stop, (block + 1) * size)
+        for block in self._layout.blocks_of(place):
+            bounds = self._layout.block_slice(block)
+            low, high = max(place.start, bounds.start), min(place.stop, bounds.stop)
             self._left[block] -= high - low
             if not zeros:
                 self._given.add(block)
@@ -76,6 +77,7 @@ class Handover:
         layout: Layout,
         buffer: Tensors,
         streamed: bool,
+        control: StepControl,
         check: Callable[[], None],
         send: Callable[[list[int]], object],
         finish: Callable[[Handover, float | None], Future[Tensors]],
@@ -92,6 +94,8 @@ class Handover:
         self._send = send
         self._finish = finish
         self._preparer = preparer
+        self._control = control
+        self._buffers: tuple[set[int], Flat | None] = set(), None
         self._pieces = BlockProgress(layout)
         self._places = {tensor.name: layout.tensor_slice(at) for at, tensor in enumerate(layout.spec.tensors)}
         self._missing = dict.fromkeys(self._places)
@@ -99,7 +103,8 @@ class Handover:
         self._finished = False
         for name in preparer.frozen:
             del self._missing[name]
-        frozen = [self._places[name] for name in preparer.frozen]
+        # The blocks of buffers stay open until `finish`, which is given their values.
+        frozen = [self._places[name] for name in preparer.frozen if self._places[name].start < layout.trained_elements]
         self._ready = {block for place in frozen for block in self._pieces.add(place, zeros=True)}
         self._empty = set(self._ready)  # so far only blocks in which every tensor is frozen
         for place in frozen:
@@ -132,12 +137,15 @@ class Handover:
             if whole and self.streamed:
                 self._send(whole)
 
-    def finish(self, *, partial: bool = False, timeout: float | None = None) -> Future[Tensors]:
+    def finish(
+        self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None
+    ) -> Future[Tensors]:
         """End the step. The future has the weights after it, as that of `push_pull`.
 
         partial: whether tensors may be missing. They count as zeros; a block of which none was put is sent as empty.
         timeout: seconds until the future ends with DeadlineExceeded; None: the client's. Nothing is lost then:
             `Model.wait()` goes on with the step.
+        buffers: new values of buffers, as in `Model.push_pull`.
 
         Raises at once: InvalidArgument (it names what is missing or wrong; the step stays open), NonFinite and
         NormTooLarge if they depend on the whole gradient (nothing was sent, and this step has to be begun again),
@@ -153,6 +161,7 @@ class Handover:
                 raise InvalidArgument("no tensor was put", "expected at least one")
             if timeout is not None:
                 check_timeout(timeout, f"step {self.step}")
+            self._buffers = self._preparer.buffers(buffers)
             for name in self._missing:
                 self.buffer.flat[self._places[name]] = 0
             self._empty.update(self._pieces.empty)
@@ -172,9 +181,15 @@ class Handover:
     # --- for Model, on the loop
 
     def _begin(self, engine: Engine, target: Target) -> None:
-        engine.begin(self.step, PushKind.GRADIENT, self.buffer.flat, target, self._empty, self._ready)
+        self._control.leave_out(self._positions(self._preparer.frozen))
+        engine.begin(self.step, PushKind.GRADIENT, self.buffer.flat, target, self._empty, self._ready, self._control)
+
+    def _positions(self, names: Collection[str]) -> set[int]:
+        return {at for at, name in enumerate(self._places) if name in names} if names else set()
 
     def _end(self, engine: Engine) -> None:
+        given, values = self._buffers
+        self._control.submit((self._positions(self._preparer.frozen) | self._positions(self._missing)) - given, values)
         engine.hand_over(self._pieces.open)
 
     def _check(self, name: str) -> None:

@@ -208,13 +208,17 @@ class Sender:
         return self._pushers[group]
 
     async def _group(self, network: Network, routes: Routes, values: Flat, layout: Layout, shard: Any) -> None:
+        # Buffers have no optimizer state.
+        count = min(shard.count, layout.trained_blocks - shard.first) if self._part else shard.count
+        if count <= 0:
+            return
         ahead = self._pushers.get(shard.group)
         pusher = ahead or self._pusher(network, routes, shard.group)
         pusher.submit(
             GroupStep(
                 step=0,
                 first=shard.first,
-                count=shard.count,
+                count=count,
                 layout=layout,
                 kind=PushKind.INITIAL,
                 gradient=values,

@@ -87,6 +87,8 @@ class GroupPusher:
         self._answering: Route | None = None
         self._problem = ""
         self._full = False
+        self.holds = False
+        """Whether the leader of the open stream can hold sums. One of an older version cannot."""
 
     # --- for the owner
 
@@ -214,7 +216,7 @@ class GroupPusher:
                 self._problem, self._full = "the server ended the stream", False
                 self._routes.suspect(route)
         finally:
-            self._answering = None
+            self._answering, self.holds = None, False
             stream.cancel()
             tasks = (reading, writing, *leaving)
             for task in tasks:
@@ -232,7 +234,7 @@ class GroupPusher:
                     if step is not begun:
                         step.rewind()
                         begun = step
-                    frame = step.next_frame()
+                    frame = (step.next_release() if self.holds else None) or step.next_frame()
                     if frame is not None:
                         await stream.send(frame)
                         continue
@@ -245,6 +247,10 @@ class GroupPusher:
                 self._problem, self._full = "", False
                 self._routes.trust(route)
                 self._backoff.reset()
+                if frame.holds:
+                    self.holds = True
+                    if self._step is not None and self._step.release_due:
+                        self._wake.set()
             step = self._step
             if step is not None and step.handle_answer(frame) and step.complete:
                 self._step = None

@@ -66,6 +66,9 @@ RESPONSES: dict[Method, Callable[[bytes], Any]] = {
     Method.PUBLISH: pb.ModelDescription.FromString,
     Method.ROLL_BACK: pb.ModelDescription.FromString,
     Method.BACKUP: pb.BackupResponse.FromString,
+    Method.GATHER: pb.GatherResponse.FromString,
+    Method.PUT_STATE: pb.PutStateResponse.FromString,
+    Method.GET_STATE: pb.GetStateResponse.FromString,
 }
 
 

@@ -37,6 +37,9 @@ class Method(StrEnum):
     PUBLISH = "Catalogue/Publish"
     ROLL_BACK = "Catalogue/RollBack"
     BACKUP = "Admin/Backup"
+    GATHER = "Data/Gather"
+    PUT_STATE = "Data/PutState"
+    GET_STATE = "Data/GetState"
 
 
 class PushMethod(StrEnum):

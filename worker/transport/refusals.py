@@ -53,6 +53,11 @@ def to_error(refusal: Refusal) -> errors.ParameterServerError:
             return errors.SpecMismatch(
                 _cause(refusal), refusal.hint or "open it with its own spec, or choose a new name"
             )
+        case Reason.INVALID if refusal.field == "optimizer" and refusal.received == "none of them":
+            return errors.FailedPrecondition(
+                "the model needs parameter groups, which a server does not support: it runs an older version",
+                "upgrade all servers; until then use one of paramserver's optimizers without groups or max_grad_norm",
+            )
         case Reason.GONE:
             return errors.Gone(_cause(refusal), refusal.hint, version=refusal.version)
         case Reason.NON_FINITE:

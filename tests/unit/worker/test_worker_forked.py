@@ -73,6 +73,7 @@ def test_every_call_says_that_the_process_forked() -> None:
             "Model.buffer": model.buffer,
             "Model.set_learning_rate": lambda: model.set_learning_rate(0.1),
             "Model.begin": model.begin,
+            "Model.gather": lambda: model.gather(1, step=0),
             "Handover.put": lambda: opened.put("a", gradients(1)["a"]),
             "Handover.finish": lambda: opened.finish(partial=True),
             "Model.wait": model.wait,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import stat
+import weakref
 from pathlib import Path
 
 import pytest
@@ -49,11 +50,12 @@ def test_the_mode_does_not_depend_on_the_umask(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "a.session.lock").stat().st_mode) == 0o600
 
 
-def test_two_processes_cannot_have_it_at_once(tmp_path: Path) -> None:
+def test_two_processes_cannot_have_it_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "a.session"
     first = SessionFile.open(path, CLUSTER)
-    with pytest.raises(SessionFileError, match="in use by another process"):
+    with pytest.raises(SessionFileError, match=r"in use by another client of this process.*servers="):
         SessionFile.open(path, CLUSTER)
+    monkeypatch.setattr("paramserver.worker.cluster.session._open", weakref.WeakSet())  # as in another process
     first.note("digits", 0)  # the file is replaced; the lock still holds others off
     with pytest.raises(SessionFileError, match="in use by another process"):
         SessionFile.open(path, CLUSTER)

@@ -1,0 +1,93 @@
+"""Unary calls to the leader of one group, retried at whichever replica leads until they are answered or cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import Any, TypeVar
+
+from paramserver.wire.errors import Reason, Refusal
+from paramserver.worker.cluster.discovery import Cluster
+from paramserver.worker.cluster.routing import Route, Routes
+from paramserver.worker.transport.network import Method, Network
+from paramserver.worker.transport.refusals import transient
+from paramserver.worker.transport.retry import Backoff, BackoffOptions
+
+ATTEMPT_TIMEOUT_S = 5.0
+"""Of one attempt at one server, where claims and opens wait until every data group has followed."""
+CUT_ATTEMPT_TIMEOUT_S = 30.0
+"""A cut waits until the groups have a pin of every model, which takes some milliseconds each."""
+BACKOFF = BackoffOptions(first_ms=10, most_ms=250)
+
+T = TypeVar("T")
+
+
+class _Moved(Exception):
+    pass
+
+
+class LeaderCalls:
+    def __init__(self, network: Network, cluster: Cluster, routes: Routes, group: int) -> None:
+        self._network = network
+        self._cluster = cluster
+        self._routes = routes
+        self._group = group
+        self.problem = ""
+        """Why the last attempt of the call in progress failed; empty once one succeeded."""
+
+    async def call(self, method: Method, request: Any, final: frozenset[Reason] = frozenset()) -> Any:
+        """Try until there is an answer, or a Refusal that is final by itself or because its reason is in `final`."""
+        backoff = Backoff(BACKOFF, budget=self._routes.retries)
+        timeout_s = CUT_ATTEMPT_TIMEOUT_S if method is Method.BACKUP else ATTEMPT_TIMEOUT_S
+        turn = 0
+        while True:
+            route = self._routes.get(self._group)
+            if route is None or route.suspect:
+                route = self._anyone(turn)
+                turn += 1
+            try:
+                answer = await self._unless_moved(route, self._network.call(route.address, method, request, timeout_s))
+            except Refusal as refusal:
+                if refusal.reason in final or not transient(refusal):
+                    raise
+                if not (self.problem and refusal.reason is Reason.NOT_LEADER and refusal.leader_address):
+                    self.problem = refusal.message  # what the leader said explains more than the way back to it
+                self._routes.suspect(route)
+                if refusal.reason is Reason.NOT_LEADER and self._routes.hint(
+                    group=self._group, term=refusal.term, address=refusal.leader_address
+                ):
+                    continue
+                await self._routes.wait_for_news(self._group, backoff.next_s(refusal.retry_after_ms))
+            except _Moved:
+                continue
+            else:
+                self.problem = ""
+                return answer
+
+    def _anyone(self, turn: int) -> Route:
+        """A member of the group to ask when no leader is known. One that does not lead names the leader."""
+        addresses = self._cluster.addresses(self._group)
+        known = self._routes.get(self._group)
+        return Route(self._group, 0 if known is None else known.term, addresses[turn % len(addresses)])
+
+    async def _unless_moved(self, route: Route, call: Awaitable[T]) -> T:
+        """The call's answer. Raises _Moved when the group gets another leader meanwhile."""
+        calling: asyncio.Future[T] = asyncio.ensure_future(call)
+        moving = asyncio.ensure_future(self._later_term(route))
+        both: list[asyncio.Future[Any]] = [calling, moving]
+        try:
+            await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
+            if calling.done():
+                return calling.result()
+            raise _Moved
+        finally:
+            for task in both:
+                task.cancel()
+            await asyncio.gather(*both, return_exceptions=True)
+
+    async def _later_term(self, route: Route) -> None:
+        while True:
+            known = self._routes.get(self._group)
+            if known is not None and known.term > route.term:
+                return
+            await self._routes.wait_for_news(self._group)

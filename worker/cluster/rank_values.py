@@ -1,0 +1,88 @@
+"""Calls for the small values of a model's ranks: gathers and tracked state. They go to the leader of the group that
+holds the model's first block, and are retried until they are answered or cancelled."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.records import Record
+from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.cluster.discovery import Cluster
+from paramserver.worker.cluster.leader_calls import LeaderCalls
+from paramserver.worker.cluster.rank_lease import RankLease
+from paramserver.worker.cluster.routing import Routes
+from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.transport.network import Method, Network
+from paramserver.worker.transport.refusals import to_error
+
+GATHER_WAIT_MS = 1000
+"""How long a leader waits before it reports which ranks are missing."""
+
+
+class RankValues:
+    def __init__(
+        self, network: Network, cluster: Cluster, routes: Routes, catalogue: Catalogue, model: Description
+    ) -> None:
+        group = next(shard.group for shard in model.shards if shard.first == 0)
+        self._calls = LeaderCalls(network, cluster, routes, group)
+        self._catalogue = catalogue
+        self._model = model
+        self._address: dict[str, Any] = {"cluster": cluster.identity, "group": group}
+        self._target: dict[str, Any] = {"model": model.model, "generation": model.generation}
+        self._missing: list[int] = []
+
+    def why(self) -> str:
+        """What the call in progress waits for."""
+        missing = ", ".join(map(str, self._missing))
+        return self._calls.problem or (missing and f"no value from rank {missing}, which must make the same call")
+
+    async def gather(self, lease: RankLease, position: int, key: str, value: bytes) -> dict[int, bytes]:
+        """Add this rank's value, and return those of all ranks. `position`: how many steps the rank has pushed."""
+        add = pb.AddGathered(**self._target, rank=lease.rank, position=position, key=key, value=value)
+        request = pb.GatherRequest(**self._address, add=add, wait_ms=GATHER_WAIT_MS)
+        self._missing = []
+        while not (answer := await self._as_rank(lease, Method.GATHER, request, request.add)).HasField("gathered"):
+            self._missing = list(answer.missing)
+        self._missing = []
+        return dict(zip(answer.gathered.ranks, answer.gathered.values, strict=True))
+
+    async def put(self, lease: RankLease | None, record: Record) -> None:
+        """Store a record durably. `lease` None: the model is being loaded from a checkpoint."""
+        put = pb.PutState(**self._target, rank=record.rank, step=record.step, key=record.key, value=record.value)
+        request = pb.PutStateRequest(**self._address, put=put)
+        await self._as_rank(lease, Method.PUT_STATE, request, request.put)
+
+    async def get(self, step: int, key: str = "", rank: int = 0) -> tuple[Record | None, list[Record]]:
+        """The newest record of that key and rank up to `step`, and the same of every key and rank without values."""
+        request = pb.GetStateRequest(**self._address, **self._target, key=key, rank=rank, step=step)
+        answer = await self._as_rank(None, Method.GET_STATE, request, None)
+        record = Record.from_proto(answer.record) if answer.HasField("record") else None
+        return record, [Record.from_proto(one) for one in answer.index]
+
+    async def all(self, step: int) -> tuple[Record, ...]:
+        """The newest record of every key and rank up to `step`."""
+        _, index = await self.get(step)
+        found = [(await self.get(step, one.key, one.rank))[0] for one in index]
+        return tuple(record for record in found if record is not None)
+
+    async def _as_rank(self, lease: RankLease | None, method: Method, request: Any, command: Any) -> Any:
+        """Make the call, with the current lease epoch in `command`, which is a part of the request."""
+        while True:
+            if lease is not None:
+                command.lease_epoch = lease.lease_epoch
+            try:
+                return await self._calls.call(method, request)
+            except Refusal as refusal:
+                if refusal.reason is Reason.STALE_LEASE and lease is not None:
+                    await lease.reclaim(command.lease_epoch)
+                    continue
+                if refusal.code == "UNIMPLEMENTED":
+                    raise FailedPrecondition(
+                        "a server runs an older version that supports neither gather() nor track()",
+                        "upgrade all servers",
+                    ) from None
+                if refusal.reason is Reason.NOT_FOUND:
+                    await self._catalogue.check_exists(self._model)
+                raise to_error(refusal) from None

@@ -1,0 +1,111 @@
+"""Parameter groups and per-step hyperparameters, from the form in which callers write them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from numbers import Real
+from typing import Any, TypeAlias
+
+from paramserver.wire.listing import listed
+from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.wire.plan import Plan
+from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.worker.errors import InvalidArgument
+
+ParamGroups: TypeAlias = Sequence[Mapping[str, Any] | OptimizerSpec]
+"""For each group, `{"params": [names], hyperparameter: value, ...}`; or optimizers that `TensorSpec.group` selects."""
+Hyperparameters: TypeAlias = Mapping[str, Any] | Sequence[Mapping[str, Any] | OptimizerSpec]
+"""`{hyperparameter: value}` for all groups, or one such mapping per group."""
+
+CREATE_WITH_GROUPS = "create the model with param_groups= (an empty list makes one group), or under a new name"
+
+
+def grouped(
+    tensors: tuple[TensorSpec, ...], optimizer: OptimizerSpec, param_groups: ParamGroups, buffers: Collection[str]
+) -> tuple[tuple[TensorSpec, ...], tuple[OptimizerSpec, ...]]:
+    """Assign tensors to groups, and move buffers to the end. Tensors that no group names form a last group.
+
+    Raises:
+        InvalidArgument: a name is unknown or used twice, or a hyperparameter is unknown.
+    """
+    if not isinstance(param_groups, Sequence) or isinstance(param_groups, str):
+        raise InvalidArgument(f"param_groups {type(param_groups).__name__}", "expected a list of dictionaries")
+    known = {tensor.name for tensor in tensors}
+    buffer_names = set(_names("buffers", buffers, known))
+    tensors = tuple(replace(one, buffer=True) if one.name in buffer_names else one for one in tensors)
+    tensors = tuple(sorted(tensors, key=lambda tensor: tensor.buffer))
+    groups = tuple(group for group in param_groups if isinstance(group, OptimizerSpec))
+    if groups and len(groups) == len(param_groups):
+        return tensors, groups
+    assigned: dict[str, int] = {}
+    groups = ()
+    for index, group in enumerate(param_groups):
+        field = f"param_groups[{index}]"
+        if not isinstance(group, Mapping) or "params" not in group:
+            raise InvalidArgument(f"{field} has no 'params'", "expected {'params': [names], 'weight_decay': 0.0, ...}")
+        for name in _names(f"{field}['params']", group["params"], known):
+            if name in buffer_names or assigned.setdefault(name, index) != index:
+                raise InvalidArgument(f"{field}: tensor {name!r} is also a buffer or in another group")
+        groups += (overridden(optimizer, {key: group[key] for key in group if key != "params"}, field),)
+    rest = len(groups)
+    tensors = tuple(one if one.buffer else replace(one, group=assigned.get(one.name, rest)) for one in tensors)
+    return tensors, (*groups, optimizer) if not groups or any(one.group == rest for one in tensors) else groups
+
+
+def _names(field: str, names: Any, known: Collection[str]) -> list[str]:
+    found = list(names) if isinstance(names, Collection) and not isinstance(names, str) else None
+    if found is None or not all(isinstance(name, str) for name in found):
+        raise InvalidArgument(f"{field} is not a list of tensor names")
+    if unknown := [name for name in found if name not in known]:
+        raise InvalidArgument(f"{field}: the model has no tensor {listed(map(repr, unknown), ', ')}")
+    return found
+
+
+def overridden(optimizer: OptimizerSpec, values: Mapping[str, Any] | OptimizerSpec, field: str) -> OptimizerSpec:
+    """The optimizer with some hyperparameters replaced. `lr` stands for `learning_rate`. Raises InvalidArgument."""
+    if isinstance(values, OptimizerSpec) and type(values) is type(optimizer):
+        return values
+    if not isinstance(values, Mapping):
+        raise InvalidArgument(f"{field} {values!r}", f"expected a dictionary of hyperparameters of {optimizer.kind}")
+    numbers = optimizer.numbers()
+    for key, value in values.items():
+        name = "learning_rate" if key == "lr" else key
+        if name not in numbers:
+            raise InvalidArgument(f"{field}: {optimizer.kind} has no {key!r}", f"expected {', '.join(numbers)}")
+        if not isinstance(value, Real) and getattr(value, "shape", None) != ():
+            raise InvalidArgument(f"{field}: {key} is {value!r}", "expected a number")
+        numbers[name] = float(value)
+    return optimizer.of(numbers)
+
+
+def plan_of(spec: ModelSpec, base: Plan, hyperparameters: Hyperparameters | None) -> Plan:
+    """The plan of one step. Raises InvalidArgument, which names each hyperparameter that is not valid."""
+    if not spec.param_groups:
+        if hyperparameters is not None or base.max_grad_norm is not None:
+            what = "max_grad_norm" if hyperparameters is None else "hyperparameters"
+            raise InvalidArgument(
+                f"{what} needs parameter groups, and model {spec.name!r} has none", CREATE_WITH_GROUPS
+            )
+        return base
+    count = len(spec.param_groups)
+    given = [hyperparameters or {}] * count if isinstance(hyperparameters, Mapping | None) else hyperparameters
+    if not isinstance(given, Sequence) or len(given) != count:
+        raise InvalidArgument(
+            f"hyperparameters do not match the {count} parameter groups of model {spec.name!r}",
+            "pass one dictionary for all groups, or a list with one per group",
+        )
+    pairs = enumerate(zip(spec.param_groups, given, strict=True))
+    plan = replace(base, groups=tuple(overridden(own, new, f"hyperparameters[{at}]") for at, (own, new) in pairs))
+    if problems := plan.validate():
+        raise InvalidArgument(listed(problems), "nothing was sent")
+    return plan
+
+
+def checked_norm(max_grad_norm: object) -> float | None:
+    """Raises InvalidArgument."""
+    if max_grad_norm is None:
+        return None
+    if isinstance(max_grad_norm, bool) or not isinstance(max_grad_norm, Real) or not float(max_grad_norm) > 0:
+        raise InvalidArgument(f"max_grad_norm {max_grad_norm!r}", "expected a number > 0, or None for no clipping")
+    return float(max_grad_norm)

@@ -1,0 +1,127 @@
+"""Serializes plain data without pickle: the values of `gather`, and tracked state.
+
+The bytes are a u32 length, that much JSON, and the raw contents of all arrays. A JSON list is a tagged value, with the
+tag first. Decoding creates only the types listed here and runs no code from the data.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+import sys
+from collections import Counter, OrderedDict, deque
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from paramserver.worker.device.arrays import check_plain
+from paramserver.worker.errors import InvalidArgument
+
+SUPPORTED = "None, numbers, strings, bytes, lists, tuples, sets, dictionaries, NumPy arrays and dense PyTorch tensors"
+_LENGTH = struct.Struct("<I")
+_SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+_MAPPINGS: dict[str, Any] = {"counter": Counter, "ordered": OrderedDict, "dict": dict}
+_SCALARS = (type(None), bool, int, float, str)
+_DEPTH_MAX = 100
+
+
+def dumps(value: Any, name: str, limit: int) -> bytes:
+    """Serialize a value.
+
+    Args:
+        name: what the value is called in errors.
+        limit: the largest size in bytes.
+
+    Raises:
+        InvalidArgument: a part of the value has an unsupported type, or the result is larger than the limit.
+    """
+    writer = _Writer(name, limit)
+    text = json.dumps(writer.encoded(value, name, 0), separators=(",", ":")).encode()
+    writer.reserve(_LENGTH.size + len(text))
+    return b"".join((_LENGTH.pack(len(text)), text, *writer.blobs))
+
+
+def loads(data: bytes) -> Any:
+    """The value that `dumps` serialized. Tensors are on the CPU. Raises InvalidArgument for other bytes."""
+    try:
+        end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
+        return _decoded(json.loads(data[_LENGTH.size : end]), memoryview(data)[end:])
+    except (struct.error, ValueError, TypeError, KeyError, IndexError, RuntimeError) as error:
+        raise InvalidArgument(
+            f"a stored value cannot be read: {error!r}", "was it written by a newer client?"
+        ) from None
+
+
+class _Writer:
+    def __init__(self, name: str, limit: int) -> None:
+        self._name = name
+        self._limit = limit
+        self._size = 0
+        self.blobs: list[bytes] = []
+
+    def reserve(self, size: int) -> list[int]:
+        """The offset and the size of the next blob. Raises InvalidArgument before a large array is copied."""
+        if self._size + size > self._limit:
+            cause = f"{self._name} takes at least {self._size + size} bytes, and the limit is {self._limit}"
+            raise InvalidArgument(cause, "keep large values elsewhere, such as in a buffer of the module")
+        self._size += size
+        return [self._size - size, size]
+
+    def encoded(self, value: Any, path: str, depth: int) -> Any:
+        if type(value) in _SCALARS:
+            return value
+        if depth > _DEPTH_MAX:
+            raise InvalidArgument(f"{self._name} is nested more than {_DEPTH_MAX} levels deep, or contains itself")
+        if isinstance(value, Mapping):
+            tag = next((tag for tag, kind in _MAPPINGS.items() if isinstance(value, kind)), "dict")
+            items = ((item, f"{path}[{key!r}]") for key in value for item in (key, value[key]))
+            return [tag, *(self.encoded(item, where, depth + 1) for item, where in items)]
+        if isinstance(value, deque):
+            return ["deque", value.maxlen, self.encoded(list(value), path, depth + 1)]
+        for tag, kind in _SEQUENCES.items():
+            if isinstance(value, kind) and not hasattr(value, "_fields"):
+                return [tag, *(self.encoded(item, f"{path}[{at}]", depth + 1) for at, item in enumerate(value))]
+        return self._binary(value, path)
+
+    def _binary(self, value: Any, path: str) -> list[Any]:
+        torch = sys.modules.get("torch")
+        if isinstance(value, bytes):
+            place = self.reserve(len(value))
+            self.blobs.append(value)
+            return ["bytes", place]
+        if torch is not None and isinstance(value, torch.Tensor) and value.layout is torch.strided:
+            check_plain(path, value)
+            place = self.reserve(value.numel() * value.element_size())
+            self.blobs.append(value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes())
+            return ["tensor", place, str(value.dtype).removeprefix("torch."), list(value.shape)]
+        if hasattr(value, "__array__") and (array := np.asarray(value)).dtype.kind in "biufc":
+            place = self.reserve(array.nbytes)
+            self.blobs.append(array.tobytes())
+            return ["scalar" if isinstance(value, np.generic) else "array", place, array.dtype.str, list(array.shape)]
+        raise InvalidArgument(f"{path} is a {type(value).__name__}, which cannot be stored", f"use {SUPPORTED}")
+
+
+def _decoded(item: Any, blobs: memoryview) -> Any:
+    if not isinstance(item, list):
+        return item
+    tag, *rest = item
+    if tag in _SEQUENCES:
+        return _SEQUENCES[tag](_decoded(one, blobs) for one in rest)
+    if tag in _MAPPINGS:
+        flat = [_decoded(one, blobs) for one in rest]
+        return _MAPPINGS[tag](dict(zip(flat[::2], flat[1::2], strict=True)))
+    if tag == "deque":
+        return deque(_decoded(rest[1], blobs), rest[0])
+    (start, size), *form = rest
+    raw = bytearray(blobs[start : start + size])
+    if tag == "bytes":
+        return bytes(raw)
+    dtype, shape = form
+    if tag == "tensor":
+        import torch
+
+        kind = vars(torch)[dtype]
+        return (torch.frombuffer(raw, dtype=kind) if size else torch.empty(0, dtype=kind)).reshape(shape)
+    array = np.frombuffer(raw, np.dtype(dtype)).reshape(shape)
+    return array[()] if tag == "scalar" else array

@@ -1,0 +1,96 @@
+"""What a rank sends with a step besides its gradient, and its decision to release the sums that leaders hold.
+
+One `StepControl` is shared by the streams to all groups. If the step is clipped, it collects the norm of every block's
+sum and combines them. Every rank computes the same norm, because it combines sums of one view only, and it adopts the
+norm of any block that was already applied (S16 one-norm).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from paramserver.wire.frames import NO_NORM, SKIPPED, BlockFrame
+from paramserver.wire.layout import Flat, Layout
+from paramserver.wire.norms import combined
+from paramserver.wire.plan import Plan, encode_plan
+
+ANY_VIEW = 0
+
+
+class StepControl:
+    def __init__(self, layout: Layout, plan: Plan | None = None, *, hold: bool = False) -> None:
+        """`hold`: leaders must apply nothing before `submit`, so that the rank can still withdraw its gradient."""
+        self._layout = layout
+        self.plan = b"" if plan is None else encode_plan(plan)
+        self._clips = plan is not None and plan.max_grad_norm is not None
+        self._hold = hold
+        self._submitted = self._applied = False
+        self._absent: Collection[int] = ()
+        self.buffers: Flat | None = None
+        """The elements that follow the trained ones, valid for the buffers that are not absent."""
+        self.changed: Callable[[], None] = lambda: None
+        """Called when `release` has a new value."""
+        self.release: tuple[int, float] | None = None
+        """The view and the norm with which the step is released; None while it is not, or need not be."""
+        self.norm = NO_NORM
+        """The norm of the step, once a block was applied; SKIPPED if the step was skipped."""
+        self.identical = True
+        """Whether all ranks sent the same gradient, as far as the applied blocks show."""
+        self._sums: dict[int, float] = {}
+        """By block: the norm of its sum in `_view`."""
+        self._view = 0
+
+    @property
+    def holds(self) -> bool:
+        """Whether a frame that is sent now must ask the leader to hold its sum."""
+        return self._hold and not self._submitted
+
+    def absent_in(self, block: int) -> int:
+        """The bit mask of the block's tensors for which this rank has no value."""
+        if not self._absent:
+            return 0
+        return sum(1 << index for index, at in enumerate(self._layout.tensors_in(block)) if at in self._absent)
+
+    def submit(self, absent: Collection[int] = (), buffers: Flat | None = None) -> None:
+        """The gradient is final. `absent`: the positions of the tensors for which this rank has no value."""
+        self.leave_out(absent)
+        self._submitted, self.buffers = True, buffers
+        self._decide()
+
+    def leave_out(self, absent: Collection[int]) -> None:
+        """Name tensors without a value before the first of their blocks is sent."""
+        self._absent = absent if self._layout.spec.param_groups else ()
+
+    def summed(self, frame: BlockFrame) -> None:
+        """A leader holds the complete sum of a block."""
+        if frame.view > self._view:
+            self._view, self._sums = frame.view, {}
+        if frame.view == self._view:
+            self._sums[frame.block] = frame.norm
+            self._decide()
+
+    def applied(self, frame: BlockFrame) -> None:
+        """A block has had the step."""
+        if frame.norm != NO_NORM:
+            self.norm = frame.norm
+        self.identical &= frame.identical or self._layout.holds_buffers(frame.block)
+        self._applied = True
+        self._decide()
+
+    def _decide(self) -> None:
+        if not self._submitted:
+            return
+        if not self._clips:
+            if self._hold:
+                self._release(ANY_VIEW, NO_NORM)
+        elif self._applied:
+            # The block may have been released in an earlier view, whose sums were different.
+            self._release(ANY_VIEW, self.norm)
+        elif len(self._sums) == self._layout.blocks:
+            norms = self._sums.values()
+            self._release(self._view, SKIPPED if SKIPPED in norms else combined(norms))
+
+    def _release(self, view: int, norm: float) -> None:
+        if self.release != (view, norm):
+            self.release = view, norm
+            self.changed()
