@@ -28,9 +28,9 @@ from paramserver.worker.client import Client, connect
 from paramserver.worker.errors import DeadlineExceeded, InvalidArgument, NotFound
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model
+from paramserver.worker.pytorch.weights import checked
 from paramserver.worker.spec import rounds
 from paramserver.worker.tensors import Contributed, Tensors
-from paramserver.worker.torch import checked
 
 __all__ = ["DiLoCo"]
 

@@ -1,208 +1,360 @@
-"""For PyTorch: an optimizer in place of one of `torch.optim`, whose step the servers compute.
+"""For PyTorch: `DistributedOptimizer` replaces DistributedDataParallel and the step of a `torch.optim` optimizer.
 
-    optimizer = paramserver.torch.DistributedOptimizer(paramserver.adam(1e-3), net.named_parameters(), name="mine")
+    optimizer = paramserver.torch.DistributedOptimizer(torch.optim.AdamW(net.parameters()), net, name="mine")
 
-Hooks push each gradient as soon as the backward pass has accumulated it, beginning with the last layer's. The model's
-tensors are in that order, so its first blocks are sent while earlier layers are still being differentiated. `step()`
-waits for the weights after the step, and writes them into the parameters.
-
-Owns everything that belongs to torch: parameters, hooks, parameter groups, buffers. Invariants: a gradient that was
-pushed is final, and changing it afterwards raises an error; parameters change only in `step()`, in place; the first
-step of an optimizer is pushed as a whole, so that a script that changes gradients between `backward()` and `step()`
-gets the error before anything was sent. Must not know: blocks, streams, servers.
+This module orders the work of a step; its parts are in `pytorch/`. Nothing of a step is applied before `step()` has
+checked that gradients and parameters are as PyTorch's own optimizer would find them.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
+import logging
 import threading
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 
-import numpy as np
 import torch
 
+from paramserver.wire.frames import PushKind
 from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import EXPECTED, OptimizerSpec, sgd
-from paramserver.worker.arguments import given_fields
-from paramserver.worker.client import Client, connect
+from paramserver.wire.optimizers import OptimizerSpec, sgd
+from paramserver.worker.client import Client
 from paramserver.worker.environment import rank_from_environment
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, SpecMismatch
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model
 from paramserver.worker.push.handover import Handover
+from paramserver.worker.pytorch import loading
+from paramserver.worker.pytorch.connection import Connection, once_free
+from paramserver.worker.pytorch.gradients import Gradients
+from paramserver.worker.pytorch.hyperparameters import Hyperparameters, check_no_state, to_torch
+from paramserver.worker.pytorch.rates import Rate
+from paramserver.worker.pytorch.tracking import Tracker
+from paramserver.worker.pytorch.weights import Weights, named_groups
 from paramserver.worker.tensors import StagedWeights, Tensors
+from paramserver.worker.transport.retry import TIMEOUT_S
 
 __all__ = ["DistributedOptimizer"]
 
-DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-"""Types that parameters may have. The servers keep float32; half-precision parameters are rounded copies of that."""
-UNUSED = ("error", "zeros")
-AGAIN = "close() this and make another optimizer of this name, which computes the step again"
-CHANGED = "overlap=False hands gradients over in step(), changed or not; clip_norm= clips without that"
+log = logging.getLogger("paramserver")
+
+UNUSED = ("error", "zeros", "skip")
+RESTART_TIMEOUT_S = 600.0
+"""The default timeout with an optimizer of `torch.optim`. A step must outlast the restart of another worker."""
+
+_open: weakref.WeakSet[DistributedOptimizer] = weakref.WeakSet()
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
-    """An optimizer for any training loop of PyTorch, also with schedulers. The servers compute its steps, from the mean
-    of all ranks' gradients. A context manager. `model` is the `paramserver.Model` that it uses: `model.step` is the
-    next step to compute, also after a restart."""
+    """A fault-tolerant replacement for DistributedDataParallel (DDP) and the optimizer that is used with it.
+
+    The servers average the gradients of all ranks, clip the mean as `clip_grad_norm_` does under DDP if `max_grad_norm`
+    is set, and run the optimizer. `track` makes a restarted worker resume the whole script. This is a context manager.
+
+    Attributes:
+        model: the `paramserver.Model` on the servers. `model.step` is the next step to compute, also after a restart.
+    """
+
+    _step_supports_amp_scaling = True
+    """A GradScaler then calls `step` even after an overflow, so that this rank can skip the step for all ranks."""
 
     def __init__(
         self,
-        optimizer: OptimizerSpec,
-        named_parameters: Iterable[tuple[str, torch.nn.Parameter]],
+        optimizer: torch.optim.Optimizer | OptimizerSpec,
+        named_parameters: torch.nn.Module | Iterable[tuple[str, torch.nn.Parameter]] | Iterable[dict[str, Any]],
         *,
         name: str,
         servers: str | Sequence[str] | Client | None = None,
-        rank: int | None = None,
+        rank: int | Literal["any"] | None = None,
         ranks: int | None = None,
         overlap: bool = True,
-        unused: str = "error",
+        unused: str | None = None,
         timeout: float | None = None,
+        max_grad_norm: float | None = None,
         **options: Any,
     ) -> None:
-        """Open the model, take a rank of it, and set all parameters to the model's current weights, which at first are
-        those of rank 0.
+        """Open or create the model, take a rank, and set the module to the model's weights: at first those of rank 0.
 
-        optimizer: such as `paramserver.adam(1e-3)`.
-        named_parameters: `net.named_parameters()`, of float32, bfloat16 or float16, on any device. Those that do not
-            require a gradient are stored on the servers and not trained.
-        name: the model's name.
-        servers: as for `paramserver.connect`, or a `paramserver.Client`, which stays open when this is closed. None:
-            from the environment, as `paramserver launch` sets it.
-        rank, ranks: the rank of this process, and the number of ranks. None: from the environment, else 0 of 1.
-        overlap: push gradients during `backward()`. False: push all in `step()`, for loops that change them in between
-            (torch.nn.utils.clip_grad_norm_, GradScaler).
-        unused: whether a parameter without a gradient is an "error", or counts as "zeros".
-        timeout: seconds, for every call; None: the client's, which is 30 if it was not set.
-        options: those of `Client.model`: codec, weights_codec, log_codec, clip_norm, reject_norm, reduction,
-            non_finite, block_bytes.
+        Args:
+            optimizer: SGD, Adam, AdamW, Adagrad or RMSprop of `torch.optim`, with any parameter groups; or one of
+                paramserver's, such as `paramserver.adam(1e-3)`.
+            named_parameters: the module, without a DDP wrapper. With `net.named_parameters()` in its place, buffers
+                are not stored. Parameters may be float32, bfloat16 or float16, on any device.
+            name: the model's name on the servers.
+            servers: as for `paramserver.connect`, or a `paramserver.Client`, which stays open when this is closed.
+                None reads the environment that `paramserver launch` sets.
+            rank: the rank of this process; "any" takes a free one in elastic training. None reads the environment.
+            ranks: the number of ranks. None reads the environment, and is 1 without one.
+            overlap: send gradients during `backward()` when that is safe, and reject changes to them before `step()`.
+                False allows changes, which apply to this rank's gradient before the mean is taken, unlike under DDP.
+            unused: what a parameter without a gradient does. "skip" leaves it unchanged as PyTorch does, and is the
+                default for a model with parameter groups. "error" is the default otherwise. "zeros" uses zeros.
+            timeout: seconds, for every call. None uses that of a client that is passed; otherwise it is 600 for a
+                model with parameter groups, and 30 for another.
+            max_grad_norm: clip the mean gradient to this global norm. `grad_norm` then reports the norm.
+            **options: those of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
+                block_bytes, reject_norm, and clip_norm, which clips each rank's own gradient.
 
-        Raises InvalidArgument (it names each tensor), SpecMismatch (the model exists and is another, or another rank
-        has other shapes), RankTaken, Unavailable, DeadlineExceeded."""
-        self._parameters = checked(named_parameters)
-        if unused not in UNUSED:
-            raise InvalidArgument(f"unused {unused!r}", f"expected one of {', '.join(map(repr, UNUSED))}")
-        if not isinstance(optimizer, OptimizerSpec):
-            raise InvalidArgument(f"optimizer {type(optimizer).__name__}", f"expected {EXPECTED}")
-        self._unused, self._timeout = unused, timeout
-        self._trained = [one for one, parameter in self._parameters.items() if parameter.requires_grad]
-        self._lock = threading.Lock()
-        self._seen: dict[str, tuple[torch.Tensor, int]] = {}
-        """Gradients of this step: the tensor, and its version (torch counts changes) when it was accumulated."""
-        self._open: Handover | None = None
-        self._views: dict[str, torch.Tensor] = {}
-        """Tensors that share memory with the buffer from which gradients are pushed."""
-        self._streaming = self._local = self._waiting = False
-        self._hooks: list[Any] = []
-        self._buffer: Tensors | None = None
-        self._owns_client = not isinstance(servers, Client)
-        self._client = servers if isinstance(servers, Client) else connect(servers, **given_fields(timeout=timeout))
-        try:
-            self.model, self._weights = self._opened(optimizer, name, rank, ranks, options)
-        except BaseException:
-            self._close_client()
-            raise
-        self._weight_views = {one: torch.from_numpy(self._weights[one]) for one in self._parameters}
-        self._rate = _rate_of(self.model)
-        self._fixed = optimizer.in_torch()
-        defaults = {"lr": self._rate, **self._fixed}
-        if self.model.step:
-            # A scheduler that continues (last_epoch=) begins from this. So does a new one, which otherwise uses lr.
-            defaults["initial_lr"] = optimizer.learning_rate
-        super().__init__(list(self._parameters.values()), defaults)
-        self._copy_in()
-        # If the whole gradient has to be checked first, nothing can be sent during the backward pass.
-        self._overlap = overlap and self.model._preparer.piecewise
-        if self._overlap:
-            for one in self._trained:
-                hook = functools.partial(self._accumulated, one)
-                self._hooks.append(self._parameters[one].register_post_accumulate_grad_hook(hook))
-
-    def _opened(
-        self, optimizer: OptimizerSpec, name: str, rank: int | None, ranks: int | None, options: dict[str, Any]
-    ) -> tuple[Model, Tensors]:
-        rank, ranks = rank_from_environment(rank, ranks)
-        frozen = [one for one in self._parameters if one not in self._trained]
-        model = self._client.model(
-            name,
-            # Reversed, because the last layer's gradient is ready first, and blocks are sent in the model's order.
-            {one: tuple(self._parameters[one].shape) for one in reversed(self._parameters)},
-            optimizer=optimizer,
-            ranks=ranks,
-            rank=rank,
-            initial=self._values if rank == 0 else None,
-            frozen=frozen,
-            timeout=self._timeout,
-            **options,
-        )
-        try:
+        Raises:
+            InvalidArgument: the optimizer, an option or a tensor is not supported. The error names it.
+            SpecMismatch: the model exists with other tensors, groups or ranks.
+            RankTaken: another running worker holds the rank.
+            Unavailable: no server responds.
+            DeadlineExceeded: the model did not get its initial weights in time.
+        """
+        source: Any = named_parameters if isinstance(named_parameters, torch.nn.Module) else _listed(named_parameters)
+        if isinstance(optimizer, OptimizerSpec) and (max_grad_norm is not None or not _is_pairs(source)):
+            groups, source = named_groups(source)
+            optimizer = to_torch(optimizer, groups)
+        self._stock = None if isinstance(optimizer, OptimizerSpec) else optimizer
+        self._hyperparameters = None if self._stock is None else Hyperparameters(self._stock)
+        self._unused = unused or ("error" if self._stock is None else "skip")
+        if self._unused not in (allowed := UNUSED[:2] if self._stock is None else UNUSED):
+            raise InvalidArgument(f"unused {unused!r}", f"expected one of {', '.join(map(repr, allowed))}")
+        self._timeout = timeout
+        self._tracker: Tracker | None = None
+        self._sent_with: list[OptimizerSpec] | float | None = None
+        """The hyperparameters or the rate with which the step is being sent early."""
+        self._started = self._replaying = self._checked = self._restored = self._warned = False
+        with contextlib.ExitStack() as undo:
+            self._weights = Weights(source, None if self._stock is None else self._stock.param_groups)
+            undo.callback(self._weights.close)
+            self._connection = Connection(servers, timeout, TIMEOUT_S if self._stock is None else RESTART_TIMEOUT_S)
+            undo.callback(self._connection.close)
+            self._client = self._connection.client
+            self.model = self._open_model(optimizer, name, rank, ranks, max_grad_norm, options)
+            undo.callback(self.model.close)
             # Weights are received directly into this. Only `_copy_in` reads it, when it is complete.
-            return model, StagedWeights(model._engine.layout, model.pull(timeout=self._timeout).flat)
-        except BaseException:
-            model.close()
-            raise
+            self._received = StagedWeights(self.model._engine.layout, self.model.pull(timeout=timeout).flat)
+            self._views = {one: torch.from_numpy(array) for one, array in self._received.items()}
+            self._opened_at = self.model.step
+            if self._stock is None:
+                self._rate = Rate(self._client, self.model, timeout)
+                super().__init__(list(self._weights.parameters.values()), self._rate.defaults())
+            else:
+                # The groups are shared, so a scheduler may be attached to either optimizer.
+                super().__init__(self._stock.param_groups, self._stock.defaults)
+                self.param_groups = self._stock.param_groups
+            self._copy_in()
+            self._piecewise = self.model._preparer.piecewise
+            self._gradients = Gradients(
+                self._weights.parameters,
+                watch=overlap and (self._piecewise or self._stock is not None),
+                accumulated=self._accumulated,
+                begin=self._begin_early,
+            )
+            self._closing = undo.pop_all()
+        self.model._between_steps = self.begin_step
+        self._thread = threading.get_ident()
+        _open.add(self)
 
-    def _values(self) -> dict[str, Any]:
-        return {one: parameter.detach().cpu().float().numpy() for one, parameter in self._parameters.items()}
+    def _open_model(
+        self,
+        optimizer: Any,
+        name: str,
+        rank: Any,
+        ranks: int | None,
+        max_grad_norm: float | None,
+        options: dict[str, Any],
+    ) -> Model:
+        rank, ranks = rank_from_environment(rank, ranks)
+
+        def open_with(**optimizers: Any) -> Model:
+            return self._client.model(
+                name,
+                self._weights.specs(),
+                ranks=ranks,
+                rank=rank,
+                initial=self._weights.values if rank in (0, "any") else None,
+                timeout=self._timeout,
+                max_grad_norm=max_grad_norm,
+                **optimizers,
+                **options,
+            )
+
+        if self._hyperparameters is None:
+            frozen = [one for one, parameter in self._weights.parameters.items() if not parameter.requires_grad]
+            return open_with(optimizer=optimizer, frozen=frozen)
+        groups = self._hyperparameters.read(optimizer.param_groups)
+        try:
+            return once_free(lambda: open_with(optimizer=groups[0], param_groups=groups))
+        except SpecMismatch as mismatch:
+            found = mismatch.found
+            if found is None or len(found.param_groups) != len(groups) or found.optimizer.kind != groups[0].kind:
+                raise
+        # Every step carries its hyperparameters, so those that the model was created with do not matter.
+        return once_free(lambda: open_with(optimizer=found.optimizer, param_groups=found.param_groups))
 
     # --- what training loops call
 
+    @property
+    def grad_norm(self) -> float | None:
+        """The norm of the last step's mean gradient before clipping, which `clip_grad_norm_` returns under DDP. It is
+        NaN if the step was skipped, and None without `max_grad_norm` or before the first step."""
+        return self.model.grad_norm
+
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None, *, timeout: float | None = None) -> Any:
-        """Push the gradients that were not pushed yet, wait until the step of all ranks was applied, and write the new
-        weights into the parameters. Returns what `closure` returned, if one is given.
+        """Submit the gradients, wait until the step of all ranks is applied, and update the parameters in place.
 
-        timeout: seconds; None: the optimizer's. After DeadlineExceeded nothing is lost: `step()` again goes on with it.
+        Args:
+            closure: computes the loss and the gradients, as in PyTorch.
+            timeout: seconds; None uses the optimizer's. After DeadlineExceeded, `step()` again continues the step.
 
-        Raises InvalidArgument (a parameter has no gradient, or one that is sparse), NonFinite and NormTooLarge (by
-        policy), FailedPrecondition (a gradient was changed after it was handed over, or a parameter that was frozen
-        requires one now), DeadlineExceeded (it says what the step waits for), StepPassed, OutcomeUnknown, Closed,
-        Forked."""
-        timeout = self._timeout if timeout is None else timeout
-        if self._waiting:
-            loss, future = None, self.model.resume(timeout=timeout)
+        Returns:
+            What `closure` returned.
+
+        Raises:
+            FailedPrecondition: a gradient or a parameter was changed, or the ranks disagree. Nothing was applied.
+            InvalidArgument: a hyperparameter or a gradient is not valid, or the tracked state cannot be stored.
+            NonFinite: a gradient has NaN or infinity, and neither a GradScaler nor `non_finite=` skips the step.
+            NormTooLarge: the gradient exceeds `reject_norm`.
+            DeadlineExceeded: the step is not complete yet. The error says what it waits for.
+        """
+        try:
+            return self._step(closure, self._timeout if timeout is None else timeout)
+        except BaseException:
+            for attribute in ("grad_scale", "found_inf"):  # a GradScaler removes these only after a step that returns
+                self.__dict__.pop(attribute, None)
+            raise
+
+    def _step(self, closure: Callable[[], Any] | None, timeout: float | None) -> Any:
+        gradients, loss = self._gradients, None
+        if gradients.waiting:
+            future = self.model.resume(timeout=timeout)
         else:
-            loss = None
             if closure is not None:
                 with torch.enable_grad():
                     loss = closure()
-            self._check_frozen()
-            with self._lock:
-                future = self._finish(self._open, timeout) if self._open is not None else self._push(timeout)
-                self._waiting = True
+            try:
+                submitted = self._submit(timeout)
+            except BaseException:
+                gradients.discard()
+                raise
+            if submitted is None:
+                gradients.discard()
+                return loss
+            future, gradients.waiting = submitted, True
         future.result()
         self._copy_in()  # before the step counts as done: if this fails, or Ctrl-C ends it, step() does it again
-        self._waiting, self._streaming, self._open = False, self._overlap, None
-        self._seen.clear()
+        gradients.done()
+        self._after_step()
         return loss
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """As in torch. After a backward pass that failed this also drops the gradients that it had accumulated, unless
-        some were sent already. Raises nothing."""
+        """Reset the gradients as in PyTorch, including any that this step has already sent. Raises nothing."""
         super().zero_grad(set_to_none)
-        if self._open is None:
-            self._seen.clear()
+        self._gradients.discard()
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Within this, backward passes only add up gradients in the parameters' `grad`; the next one outside pushes the
-        sums. For their mean divide the loss by the number of passes. Raises nothing."""
-        before, self._local = self._local, True
+        """Accumulate gradients without sending them, like `no_sync()` of DDP. It is optional, but lets the last
+        backward pass of a step overlap with the transfer. Raises nothing."""
+        before, self._gradients.local = self._gradients.local, True
         try:
             yield
         finally:
-            self._local = before
+            self._gradients.local = before
+
+    # --- resuming
+
+    def track(self, **objects: Any) -> None:
+        """Store this rank's state with every step, and restore it now if the run is being resumed.
+
+        Call this once, after creating the objects and before the loop. The state consists of the objects, the
+        hyperparameters, the global random number generators and the buffers; it is limited to 1 MiB per step. After a
+        restart `model.step` may move back by one: that step is computed again, but it is not applied twice.
+
+        Args:
+            **objects: anything with `state_dict` and `load_state_dict`, such as a scheduler, a GradScaler or a
+                `StatefulDataLoader`, or a random number generator. None is ignored. All ranks must use the same names.
+
+        Raises:
+            InvalidArgument: an object has no state, or its state is too large or not plain data.
+            FailedPrecondition: the call is late or repeated, the names differ from the stored ones, or a server is
+                too old.
+        """
+        if self._tracker is not None or self._started:
+            raise FailedPrecondition("track() was called twice, or after a step", "call it once, before the loop")
+        self._check_before_first_step()
+        model = self.model
+        given = {name: one for name, one in objects.items() if one is not None}
+        tracker = Tracker(model, self._weights, self.param_groups, given, self._timeout, self._check_before_first_step)
+        try:
+            step, state = tracker.find() or (model.step, None)
+            if step < model.step:
+                self._rewind()
+            tracker.start(state)
+        except BaseException:
+            tracker.close()
+            raise
+        self._tracker, self._checked = tracker, False
+        model._plan = replace(model._plan, tracked=tracker.names)
+
+    def epochs(self, count: int) -> Iterator[int]:
+        """Yield the epochs up to `count`, starting with the one in which a resumed run stopped. Use it in place of
+        `range(count)`. Raises FailedPrecondition unless a data loader is tracked."""
+        if self._tracker is None:
+            raise FailedPrecondition("epochs() cannot resume without track()", "call track(loader=...) first")
+        return self._tracker.epochs(count)
+
+    def begin_step(self) -> None:
+        """Mark the point at which a restart resumes, before the step's first batch is fetched. `model.steps` and a
+        tracked `StatefulDataLoader` do this automatically; other loops may call it. Raises what `track` raises."""
+        if self._tracker is None:
+            self._check_before_first_step()
+        else:
+            self._tracker.begin()
+
+    def _rewind(self) -> None:
+        """Go back one step, which all blocks have had, so that the code after its `step()` runs again."""
+        model = self.model
+        try:
+            model.pull(version=model.step - 1, out=self._received, timeout=self._timeout)
+        except Gone:
+            message = "step %d is repeated to restore the tracked state; its loss differs because its weights are gone"
+            log.warning(message, model.step - 1)
+        self._copy_in()
+        model._engine.step -= 1
+        self._replaying = True
+
+    def state_dict(self) -> dict[str, Any]:
+        """The hyperparameters and the step. Moments stay on the servers; `model.save` includes them. Raises nothing."""
+        return super().state_dict() | ({} if self._stock is None else {"step": self.model.step})
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore the hyperparameters.
+
+        Raises:
+            FailedPrecondition: the state dict is of another step than the servers' model.
+            InvalidArgument: it contains the moments of a PyTorch optimizer.
+        """
+        check_no_state(state_dict.get("state", {}).values())
+        step = state_dict.get("step", self.model.step)
+        if step not in (self.model.step, self.model.step + self._replaying):
+            raise FailedPrecondition(
+                f"the checkpoint of step {step} is {'older' if step < self.model.step else 'newer'} than model "
+                f"{self.model.name!r}, which is at step {self.model.step} on the servers",
+                "resume from the servers with track(), or restore them from a file with `paramserver model load`",
+            )
+        groups = self.param_groups
+        super().load_state_dict(state_dict)
+        for group, loaded in zip(groups, self.param_groups, strict=True):
+            group.update(loaded)
+        self.param_groups, self._restored = groups, True
 
     def broadcast_parameters(self) -> None:
-        """Set all parameters to the model's current weights, and so undo any other change to them. The constructor does
-        this, too. Raises FailedPrecondition (a step is in flight), DeadlineExceeded, Closed, Forked."""
-        if self._open is not None or self._waiting:
+        """Set the module to the model's current weights, which undoes any other change to them. The constructor does
+        this too. Raises FailedPrecondition while a step is in flight, and DeadlineExceeded."""
+        if self._gradients.waiting:
             raise FailedPrecondition(f"step {self.model.step} is in flight", "step() first")
-        self.model.pull(out=self._weights, timeout=self._timeout)
+        self._withdraw(self._timeout)
+        if not self._replaying:
+            self.model.pull(out=self._received, timeout=self._timeout)
         self._copy_in()
 
     @torch.no_grad()
@@ -233,10 +385,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 buffers[one].copy_(torch.from_numpy(array))
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Raises FailedPrecondition for a second group: there is only one, with the model's learning rate."""
-        if self.param_groups:
+        """Raises FailedPrecondition: the parameter groups are fixed when the model is created."""
+        if hasattr(self, "_gradients"):
             raise FailedPrecondition(
-                "a second parameter group", "the servers have one learning rate a model; a second model takes another"
+                "a second parameter group cannot be added" if self._stock is None else "no group can be added later",
+                "create an optimizer of torch.optim with all groups first; a frozen parameter may be unfrozen later",
             )
         super().add_param_group(param_group)
 
@@ -250,15 +403,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def close(self) -> None:
         """Remove the hooks, free the rank, and close the client unless it was passed to the constructor. Raises
         FailedPrecondition in a callback of the client."""
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks.clear()
-        self.model.close()
-        self._close_client()
-
-    def _close_client(self) -> None:
-        if self._owns_client:
-            self._client.close()
+        _open.discard(self)
+        self._gradients.close()
+        if self._tracker is not None:
+            self._tracker.close()
+            with contextlib.suppress(ParameterServerError):  # without this record a restart repeats the last step
+                self._tracker.wait()
+        self._closing.close()
 
     def __enter__(self) -> DistributedOptimizer:
         return self
@@ -268,186 +419,188 @@ class DistributedOptimizer(torch.optim.Optimizer):
     ) -> None:
         self.close()
 
-    # --- gradients
+    # --- during the backward pass
 
-    @torch.no_grad()
-    def _accumulated(self, name: str, parameter: torch.Tensor) -> None:
-        """The hook. The backward pass calls it, on any thread."""
-        if self._local:
-            return
-        with self._lock:
-            gradient = _dense(name, parameter.grad)
-            if self._waiting:
-                raise FailedPrecondition(
-                    f"tensor {name!r}: received a gradient while the step before is in flight",
-                    "step() again goes on with it; then compute the next gradients",
-                )
-            if name in self._seen:
-                sent = self._open is not None
-                step = self._open.step if self._open is not None else self.model.step
-                raise FailedPrecondition(
-                    f"tensor {name!r}: expected one gradient a step, received a second one in step {step}"
-                    + (", of which a part is on its way" if sent else ""),
-                    "no_sync() around all backward passes but the last, or overlap=False; after a backward pass that "
-                    + ("failed, " + AGAIN if sent else "failed, zero_grad()"),
-                )
-            if self._streaming:
-                if self._open is None:
-                    self._tell_rate()
-                    self._open = self.model.begin(out=self._weights)
-                    self._view(self._open.buffer)
-                self._views[name].copy_(gradient)
-                self._open.put(name)
-            # Last, because a refused gradient does not count: a correct one may still follow.
-            self._seen[name] = (gradient, gradient._version)
+    def _accumulated(self) -> None:
+        if self._tracker is not None:
+            self._tracker.computing()
 
-    def _finish(self, opened: Handover, timeout: float | None) -> Future[Tensors]:
-        """End a step that the hooks have begun."""
-        self._check_unchanged("was already sent")
-        self._fill(opened.missing)  # those accumulated under no_sync(), set by hand, or unused
-        for name in opened.missing:
-            opened.put(name)
-        return opened.finish(timeout=timeout)
+    def _begin_early(self) -> Handover | None:
+        model = self.model
+        if not (self._piecewise and model._engine.can_hold):
+            return None
+        self._sent_with = self._settings()
+        hyperparameters = self._hyperparameters_now()
+        return model._calls.result(model._start_begin(None, self._received, hyperparameters, hold=True))
 
-    def _push(self, timeout: float | None) -> Future[Tensors]:
-        """Push the whole gradient at once. If it is refused, nothing has changed."""
-        try:
-            self._check_unchanged("would have been sent")
-            if self._buffer is None:
-                self._buffer = self.model.buffer()
-            self._view(self._buffer)
-            self._fill(self._trained)
-            self._tell_rate()
-            whole = len(self._trained) == len(self._parameters)
-            return self.model.push_pull(
-                self._buffer if whole else {name: self._buffer[name] for name in self._trained},
-                timeout=timeout,
-                out=self._weights,
-            )
-        finally:
-            self._seen.clear()
+    def _withdraw(self, timeout: float | None) -> None:
+        """Take back what was sent early. That makes every rank send the step again, so it must stay rare."""
+        if self._gradients.open is not None:
+            self.model._withdraw(timeout)
+            self._gradients.open, self._gradients.may_stream, self._gradients.irregular = None, False, True
 
-    def _view(self, buffer: Tensors) -> None:
-        if self._buffer is not buffer or not self._views:
-            self._buffer, self._views = buffer, {name: torch.from_numpy(array) for name, array in buffer.items()}
+    def _settings(self) -> list[OptimizerSpec] | float:
+        return self._hyperparameters.read(self.param_groups) if self._hyperparameters else self.param_groups[0]["lr"]
 
-    def _fill(self, names: Sequence[str]) -> None:
-        """Copy the parameters' `grad` into the buffer."""
-        missing = [name for name in names if self._parameters[name].grad is None]
+    def _hyperparameters_now(self) -> list[OptimizerSpec] | None:
+        """What the step carries. A model without groups is told its learning rate instead."""
+        if self._hyperparameters is not None:
+            return self._hyperparameters.read(self.param_groups)
+        if not self._replaying:
+            self._rate.tell(self.param_groups[0])
+        return None
+
+    # --- the step
+
+    def _submit(self, timeout: float | None) -> Future[Tensors] | None:
+        """Check the step and submit it. None: a GradScaler leaves it out on this rank, which computes it again."""
+        self.model._check()
+        gradients, scaled = self._gradients, hasattr(self, "found_inf")
+        scale, overflow = getattr(self, "grad_scale", None), bool(getattr(self, "found_inf", False))
+        if overflow and self._stock is None:
+            return None
+        if not overflow:
+            gradients.check_unchanged(unscaled=scaled and scale is None)
+        self._check_frozen()
+        buffers = self._weights.values(self._check_weights(may_restore=False))
+        if not self._started:
+            self._check_resumed()
+        if self._tracker is not None:
+            self._tracker.before_step()
+        gradients.irregular |= scaled or (gradients.open is not None and self._sent_with != self._settings())
+        if gradients.irregular:
+            self._withdraw(timeout)
+        names = self._with_gradients()
+        if scale is not None and not overflow:
+            inverse = scale.double().reciprocal().float()
+            for parameter in self._weights.parameters.values():
+                if parameter.grad is not None:
+                    parameter.grad.mul_(inverse.to(parameter.grad.device))
+        if (opened := gradients.open) is not None:
+            late = [name for name in opened.missing if name in names]  # accumulated under no_sync(), or set by hand
+            gradients.fill(opened.buffer, late)
+            for name in late:
+                opened.put(name)
+            return opened.finish(partial=True, timeout=timeout, buffers=buffers)
+        return self._push(names, buffers, timeout, skip=overflow or self._replaying)
+
+    def _push(
+        self, names: set[str], buffers: Mapping[str, Any], timeout: float | None, *, skip: bool
+    ) -> Future[Tensors]:
+        """Push the whole step at once. A step that is repeated only fetches the result that it had."""
+        model, hyperparameters = self.model, self._hyperparameters_now()
+        if skip or not names:
+            kind = PushKind.SKIP if skip else PushKind.EMPTY
+            return model._push_pull_without_gradient(kind, timeout, self._received, hyperparameters, buffers)
+        buffer = self._gradients.buffer(model.buffer)
+        self._gradients.fill(buffer, list(names))
+        whole = len(names) == len(self._weights.parameters)
+        return model.push_pull(
+            buffer if whole else {name: buffer[name] for name in names},
+            partial=not whole and self._stock is not None,
+            timeout=timeout,
+            out=self._received,
+            hyperparameters=hyperparameters,
+            buffers=buffers,
+        )
+
+    def _with_gradients(self) -> set[str]:
+        """The parameters that the step updates. Raises InvalidArgument for one that must have a gradient."""
+        frozen = self.model._preparer.frozen
+        trained = {name: one for name, one in self._weights.parameters.items() if name not in frozen}
+        missing = [name for name, parameter in trained.items() if parameter.grad is None]
         if missing and self._unused == "error":
             named = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
             raise InvalidArgument(named, "was it part of the loss? unused='zeros' counts it as zeros")
-        for name in names:
-            if name in missing:
-                self._views[name].zero_()
-            else:
-                self._views[name].copy_(_dense(name, self._parameters[name].grad))
+        return trained.keys() - (missing if self._unused == "skip" else ())
 
-    def _check_unchanged(self, was: str) -> None:
-        changed = [
-            name
-            for name, (gradient, version) in self._seen.items()
-            if self._parameters[name].grad is not gradient or gradient._version != version
-        ]
-        if changed:
-            several = f" (and {len(changed) - 1} more)" if len(changed) > 1 else ""
-            raise FailedPrecondition(
-                f"tensor {changed[0]!r}{several}: its gradient was changed between backward() and step(), and {was} "
-                "as backward() left it",
-                CHANGED if self._open is None else f"{CHANGED}; {AGAIN}",
+    def _after_step(self) -> None:
+        model, tracker = self.model, self._tracker
+        if self._stock is not None:
+            self._stock._opt_called = True  # or a scheduler that is attached to it warns that it made no step
+        if tracker is not None:
+            for scaler in tracker.scalers() if model.skipped and hasattr(self, "found_inf") else ():
+                for found in scaler._found_inf_per_device(self).values():
+                    found.fill_(1.0)  # as under DDP, an overflow on any rank lowers the scale on all
+            tracker.after_step()
+        if model._engine.identical and not self._warned:
+            self._warned = True
+            log.warning(
+                "all ranks of model %r sent identical gradients in step %d, so they probably use the same batches; "
+                "give each rank its own data with a DistributedSampler, paramserver.transformers.Trainer or "
+                "paramserver.lightning.ParamServerStrategy",
+                model.name,
+                model.step - 1,
             )
+        self._started, self._replaying = True, False
+
+    # --- checks
+
+    def _check_before_first_step(self) -> None:
+        """Take up weights that were loaded after the constructor, while no forward pass has used them yet."""
+        if not self._started and not self._checked:
+            self._check_weights(may_restore=True)
+            self._checked = True
+
+    def _check_weights(self, *, may_restore: bool) -> list[str]:
+        """Returns the buffers that have changed. Raises FailedPrecondition for a change that the step would undo."""
+        model, weights = self.model, self._weights
+        parameters, buffers = weights.changed()
+        if not parameters:
+            return buffers
+        if not self._started and not self._opened_at:
+            if self._tracker is not None:
+                self._tracker.wait()
+            loading.make_initial(self._client, model, weights, self._timeout)
+            weights.accept(parameters)
+            if self._tracker is not None:
+                self._tracker.store_again()
+            return buffers
+        if may_restore and loading.were_loaded_before(model, weights, parameters, self._timeout):
+            self._copy_in()
+            return []
+        raise loading.changed_error(parameters, model.step)
+
+    def _check_resumed(self) -> None:
+        """Reject or report a first step after a restart that would not continue the run."""
+        model = self.model
+        if self._tracker is not None:
+            if any(
+                one is not self and (one._thread, one.model.rank) == (self._thread, model.rank) for one in list(_open)
+            ):
+                raise FailedPrecondition(
+                    "track() cannot resume a loop with several DistributedOptimizers",
+                    "put all parameters into one optimizer with several groups, or close the other optimizer",
+                )
+            return
+        if not self._opened_at or self._restored:
+            return
+        resumes = f"model {model.name!r} resumes at step {model.step} without track()"
+        hint = "call optimizer.track(scheduler=scheduler, ...) before the loop"
+        if self._stock is not None and "initial_lr" in self.param_groups[0]:
+            raise FailedPrecondition(f"{resumes}, so its learning rate schedule would start again", hint)
+        if self._stock is not None or hasattr(self.step, "_wrapped_by_lr_sched"):
+            log.warning("%s: the script must restore its schedule, data and random state itself; or %s", resumes, hint)
 
     def _check_frozen(self) -> None:
-        unfrozen = [name for name in self.model._preparer.frozen if self._parameters[name].requires_grad]
-        if unfrozen:
+        frozen, parameters = self.model._preparer.frozen, self._weights.parameters
+        if unfrozen := [name for name in frozen if name in parameters and parameters[name].requires_grad]:
             several = f" (and {len(unfrozen) - 1} more)" if len(unfrozen) > 1 else ""
             raise FailedPrecondition(
                 f"tensor {unfrozen[0]!r}{several}: expected a frozen parameter, as it was when the optimizer was made, "
                 "received one that requires a gradient",
-                AGAIN,
+                "close() this and make another optimizer of this name, which computes the step again",
             )
 
-    def _check_fixed(self) -> None:
-        group = self.param_groups[0]
-        for name, value in self._fixed.items():
-            found = group.get(name, value)  # a state dict of an earlier version has the learning rate alone
-            if not np.array_equal(np.asarray(found, np.float32), np.asarray(value, np.float32)):
-                raise FailedPrecondition(
-                    f"{name} {found} in param_groups: expected {value}, which the model was created with and keeps",
-                    "of the schedulers OneCycleLR and CyclicLR: cycle_momentum=False",
-                )
-
-    # --- weights, and the learning rate
-
-    @torch.no_grad()
     def _copy_in(self) -> None:
-        """Copy with a single call, which Ctrl-C cannot interrupt: so all parameters are of one step."""
-        try:
-            torch._foreach_copy_(list(self._parameters.values()), list(self._weight_views.values()))
-        except Exception as error:
-            error.add_note("the parameters hold values of two steps now: the same call again copies them all")
-            raise
-
-    def _tell_rate(self) -> None:
-        """Tell the servers if the learning rate has changed. Rank 0 does this before it pushes the step, so no block is
-        past the step, and all of it uses the new rate."""
-        self._check_fixed()
-        rate = float(self.param_groups[0]["lr"])
-        if self.model.rank != 0 or np.float32(rate) == np.float32(self._rate):
-            return
-        try:
-            self.model.set_learning_rate(rate, from_step=self.model.step, timeout=self._timeout)
-        except FailedPrecondition:
-            # Before a restart this rank had pushed a part of the step, which already uses the rate of then.
-            self.model.set_learning_rate(rate, timeout=self._timeout)
-        self._rate = rate
+        self._weights.copy_in(self._views)
 
 
-def checked(named_parameters: Iterable[tuple[str, torch.nn.Parameter]]) -> dict[str, torch.nn.Parameter]:
-    """The parameters by name. Raises InvalidArgument, which lists all problems."""
-    try:
-        found = [(name, parameter) for name, parameter in named_parameters]
-    except (TypeError, ValueError):
-        raise InvalidArgument("named_parameters", "expected net.named_parameters(): pairs of name and tensor") from None
-    problems = []
-    for name, parameter in found:
-        if not isinstance(name, str) or not torch.is_tensor(parameter):
-            raise InvalidArgument("named_parameters", "expected net.named_parameters(): pairs of name and tensor")
-        where = f"tensor {name!r}: expected"
-        if parameter.dtype not in DTYPES:
-            problems.append(
-                f"{where} float32, bfloat16 or float16, received {str(parameter.dtype).removeprefix('torch.')}"
-            )
-        elif parameter.layout is not torch.strided:
-            problems.append(f"{where} a dense tensor, received {str(parameter.layout).removeprefix('torch.')}")
-        elif not parameter.is_leaf:
-            problems.append(f"{where} a parameter (a leaf), received what was computed from one")
-        elif parameter.is_meta:
-            problems.append(f"{where} values, received a tensor on the meta device")
-    times = Counter(name for name, _ in found)
-    problems += [f"tensor {name!r}: expected once, received twice" for name, count in times.items() if count > 1]
-    if problems:
-        raise InvalidArgument(listed(problems))
-    if not found:
-        raise InvalidArgument("named_parameters: none", "expected net.named_parameters(), which can be read once only")
-    return dict(found)
+def _listed(named_parameters: Any) -> Any:
+    return list(named_parameters) if isinstance(named_parameters, Iterable) else named_parameters
 
 
-def _dense(name: str, gradient: torch.Tensor | None) -> torch.Tensor:
-    if gradient is None:
-        raise InvalidArgument(f"tensor {name!r}: expected a gradient, received none")
-    if gradient.layout is not torch.strided:
-        raise InvalidArgument(
-            f"tensor {name!r}: expected a dense gradient, received {str(gradient.layout).removeprefix('torch.')}",
-            "of an Embedding: sparse=False",
-        )
-    return gradient
-
-
-def _rate_of(model: Model) -> float:
-    """The learning rate of the model's next step."""
-    rate, since = model.spec.optimizer.learning_rate, 0
-    for step, value in model._engine.model.rates:
-        if since <= step <= model.step:
-            rate, since = value, step
-    return rate
+def _is_pairs(source: Any) -> bool:
+    """Whether it is neither a module nor parameter groups."""
+    groups = isinstance(source, list) and bool(source) and isinstance(source[0], dict)
+    return not groups and not isinstance(source, torch.nn.Module)

@@ -1,0 +1,14 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from paramserver.lab.cluster import Cluster
+
+
+@pytest.fixture(scope="session")
+def servers() -> Iterator[str]:
+    """The addresses of three real servers that no test kills."""
+    with Cluster() as cluster:
+        yield cluster.endpoints

@@ -1,0 +1,266 @@
+"""`track()`: a script that is interrupted anywhere and started again gives a bit-identical result."""
+
+from __future__ import annotations
+
+import random
+
+import numpy as np
+import pytest
+import torch
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, DistributedSampler
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import paramserver
+from paramserver import errors
+from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, loss_of, servers_step, step_once
+
+EPOCHS, BATCHES = 3, 3
+STEPS = EPOCHS * BATCHES
+
+
+class Data(torch.utils.data.Dataset):
+    """Augments with all three global generators."""
+
+    def __len__(self):
+        return 4 * BATCHES
+
+    def __getitem__(self, index):
+        return torch.full((40,), index / 10) + torch.randn(40) * random.random() + float(np.random.rand())
+
+
+class Total:
+    def __init__(self):
+        self.value = 0.0
+
+    def state_dict(self):
+        return {"value": self.value}
+
+    def load_state_dict(self, state):
+        self.value = state["value"]
+
+
+class Killed(Exception):
+    pass
+
+
+def by_epochs(optimizer, loader, end_of_epoch):
+    for epoch in optimizer.epochs(EPOCHS):
+        if hasattr(loader.sampler, "set_epoch"):
+            loader.sampler.set_epoch(epoch)
+        yield from loader
+        end_of_epoch()
+
+
+def by_computed_epochs(optimizer, loader, end_of_epoch):
+    for epoch in range(optimizer.model.step // BATCHES, EPOCHS):
+        if hasattr(loader.sampler, "set_epoch"):
+            loader.sampler.set_epoch(epoch)
+        yield from loader
+        end_of_epoch()
+
+
+def by_steps(optimizer, loader, _):
+    def endless():
+        while True:
+            yield from loader
+
+    batches = endless()
+    for _ in optimizer.model.steps(STEPS):
+        yield next(batches)
+
+
+def by_range(optimizer, *_):
+    for _ in range(optimizer.model.step, STEPS):
+        yield torch.randn(4, 40)
+
+
+def drawing_after_the_step(optimizer, *_):
+    for batch in by_range(optimizer):
+        yield batch
+        torch.rand(())
+
+
+def script(job, loop, sampled, losses, kill=None):
+    """`kill`: (step, place). Losses are added to `losses`, as (step, loss, norm)."""
+    for seed in (torch.manual_seed, random.seed, np.random.seed):
+        seed(0)
+    net = torch.nn.Sequential(Net(norm=True), torch.nn.Dropout(0.3))
+    net.register_buffer("average", torch.zeros(()))
+    order = {"sampler": DistributedSampler(Data(), 1, 0)} if sampled else {"shuffle": True}
+    loader = StatefulDataLoader(Data(), batch_size=4, **order)
+    with job.wrap(torch.optim.AdamW(net.parameters(), 0.01), net, max_grad_norm=1.0) as optimizer:
+        scheduler, decay = lr_scheduler.OneCycleLR(optimizer, 0.02, total_steps=STEPS + 1), Total()
+        scaler, total = torch.amp.GradScaler("cpu", growth_interval=2, enabled=sampled), Total()
+        tracked = {} if loop in (by_range, drawing_after_the_step) else {"loader": loader}
+        optimizer.track(scheduler=scheduler, scaler=scaler, total=total, decay=decay, **tracked)
+
+        def reached(place):
+            if kill == (step, place):
+                raise Killed
+
+        def end_of_epoch():
+            decay.value += torch.rand(()).item()
+
+        for batch in loop(optimizer, loader, end_of_epoch):
+            step = optimizer.model.step
+            optimizer.zero_grad()
+            reached("fetched")
+            loss = (net(batch) - batch).square().mean() * (1 + decay.value)
+            scaler.scale(loss).backward()
+            reached("computed")
+            scaler.step(optimizer)
+            reached("applied")
+            scaler.update()
+            scheduler.step()
+            total.value += loss.item()
+            if loop is not by_range:
+                net.average += loss.detach()
+            losses.add((step, loss.item(), optimizer.grad_norm))
+        return net, total.value, scaler.get_scale(), optimizer.param_groups[0]["lr"]
+
+
+@pytest.mark.parametrize("place", ["fetched", "computed", "applied"])
+@pytest.mark.parametrize(
+    ("loop", "sampled"),
+    [(by_epochs, True), (by_epochs, False), (by_computed_epochs, True), (by_steps, False), (by_range, False)],
+)
+def test_a_script_that_is_killed_in_every_step_gives_the_same_bits(servers, loop, sampled, place):
+    expected, found = set(), set()
+    reference, *rest = script(Job(servers), loop, sampled, expected)
+    job = Job(servers)
+    for step in range(STEPS):
+        with pytest.raises(Killed):
+            script(job, loop, sampled, found, (step, place))
+    for _ in range(2):  # the second time the job has finished already
+        net, *others = script(job, loop, sampled, found)
+        assert_equal(net, reference)
+        assert others == rest
+    assert len(expected) == STEPS
+    assert found == expected
+
+
+def test_a_checkpoint_contains_the_tracked_state(servers, tmp_path):
+    reference, *_ = script(Job(servers), by_epochs, True, set())
+    for place in ("computed", "applied"):
+        job, copy = Job(servers), Job(servers)
+        with pytest.raises(Killed):
+            script(job, by_epochs, True, set(), (4, place))
+        with paramserver.connect(servers) as client:
+            client.save(job.name, tmp_path / "job.safetensors")
+            client.load(tmp_path / "job.safetensors", name=copy.name)
+        net, *_ = script(copy, by_epochs, True, set())
+        assert_equal(net[0], reference[0])
+
+
+def test_a_loop_that_starts_at_epoch_0_again_is_rejected(servers):
+    def unmodified(optimizer, loader, _):
+        for epoch in range(EPOCHS):
+            loader.sampler.set_epoch(epoch)
+            yield from loader
+
+    job = Job(servers)
+    with pytest.raises(Killed):
+        script(job, unmodified, True, set(), (4, "computed"))
+    with pytest.raises(errors.FailedPrecondition, match=r"resumes in epoch 1.*set epoch 0.*optimizer.epochs"):
+        script(job, unmodified, True, set())
+
+
+def test_a_loop_that_cannot_resume_exactly_says_so(servers, caplog):
+    job = Job(servers)
+    with pytest.raises(Killed):
+        script(job, drawing_after_the_step, False, set(), (4, "applied"))
+    script(job, drawing_after_the_step, False, set())
+    assert "did not draw the same batch" in caplog.text
+
+
+def made(job, rank=0, **options):
+    net = Net()
+    optimizer = job.wrap(torch.optim.SGD(net.parameters(), 0.1), net, rank, **options)
+    return net, optimizer, lr_scheduler.ExponentialLR(optimizer, 0.5)
+
+
+def test_a_schedule_does_not_start_again_silently(servers):
+    job = Job(servers)
+    net, optimizer, _ = made(job)
+    with optimizer:
+        step_once(net, optimizer, 0)
+    net, optimizer, _ = made(job)
+    with optimizer, pytest.raises(errors.FailedPrecondition, match=r"schedule would start again.*track\(scheduler"):
+        step_once(net, optimizer, 1)
+
+
+def test_a_worker_that_joins_elastic_training_takes_over_the_schedule(servers):
+    job, reference = Job(servers, 2), Net()
+    for rank, until in ((0, 3), (1, 6)):
+        net, optimizer, scheduler = made(job, rank, mode=paramserver.bsp(elastic=True))
+        with optimizer:
+            optimizer.track(scheduler=scheduler)
+            for step in range(optimizer.model.step, until):
+                step_once(net, optimizer, step)
+                scheduler.step()
+    plain = torch.optim.SGD(reference.parameters(), 0.1)
+    scheduler = lr_scheduler.ExponentialLR(plain, 0.5)
+    for step in range(6):
+        step_once(reference, plain, step)
+        scheduler.step()
+    assert_close(net, reference)
+
+
+def test_other_objects_than_before_the_restart_are_named(servers):
+    job = Job(servers)
+    net, optimizer, scheduler = made(job)
+    with optimizer:
+        optimizer.track(scheduler=scheduler)
+        step_once(net, optimizer, 0)
+    _, optimizer, _ = made(job)
+    with optimizer, pytest.raises(errors.FailedPrecondition, match=r"given total, but .* has stored scheduler"):
+        optimizer.track(total=Total())
+
+
+@pytest.mark.parametrize(
+    ("value", "words"),
+    [(object(), r"\['value'\] is a object, which cannot be stored"), (torch.zeros(1 << 18), "the limit is 1048576")],
+    ids=["not plain data", "too large"],
+)
+def test_state_that_cannot_be_stored_is_named_and_nothing_is_applied(servers, value, words):
+    net, optimizer, _ = made(Job(servers))
+    bad, later = Total(), Total()
+    bad.value = value
+    with optimizer:
+        with pytest.raises(errors.InvalidArgument, match=words):
+            optimizer.track(total=bad)
+        optimizer.track(total=later)
+        step_once(net, optimizer, 0)
+        later.value = value
+        with pytest.raises(errors.InvalidArgument, match=words):
+            step_once(net, optimizer, 1)
+        assert servers_step(optimizer) == 1
+
+
+def test_loaders_that_a_restart_could_not_restore_are_rejected(servers):
+    net, optimizer, _ = made(Job(servers))
+    with optimizer:
+        with pytest.raises(errors.InvalidArgument, match="StatefulDataLoader"):
+            optimizer.track(loader=DataLoader(Data()))
+        loader = StatefulDataLoader(Data())
+        next(iter(loader))
+        optimizer.track(loader=loader)
+        with pytest.raises(errors.FailedPrecondition, match=r"iter\(loader\) was called before track"):
+            loss_of(net, 0).backward()
+        batches = iter(loader)
+        next(batches)
+        loss_of(net, 0).backward()
+        next(batches)
+        optimizer.step()
+        with pytest.raises(errors.FailedPrecondition, match="fetched no batch"):
+            loss_of(net, 1).backward()
+    assert type(loader) is StatefulDataLoader
+
+
+def test_several_optimizers_are_not_resumed_one_step_apart(servers):
+    (net, optimizer, scheduler), (_, other, _) = made(Job(servers)), made(Job(servers))
+    with optimizer, other:
+        optimizer.track(scheduler=scheduler)
+        with pytest.raises(errors.FailedPrecondition, match="several DistributedOptimizers"):
+            step_once(net, optimizer, 0)

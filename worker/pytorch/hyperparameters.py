@@ -1,0 +1,96 @@
+"""Translates between the optimizers of `torch.optim` and those that the servers run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from paramserver.wire.listing import either
+from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
+from paramserver.wire.optimizers.interface import decimal
+from paramserver.worker.errors import InvalidArgument
+
+USE_DILOCO = "paramserver.torch.DiLoCo works with any optimizer"
+
+
+@dataclass(frozen=True, slots=True)
+class _Translation:
+    kind: str
+    """Of the servers' optimizer."""
+    unsupported: Mapping[str, Any] = field(default_factory=dict)
+    """The options that the servers lack, each with the only value that it may have."""
+
+
+_TRANSLATIONS: dict[type[torch.optim.Optimizer], _Translation] = {
+    # SGD always gets a velocity, because a scheduler may set a momentum later.
+    torch.optim.SGD: _Translation("momentum", {"dampening": 0}),
+    torch.optim.Adam: _Translation("adam", {"amsgrad": False}),
+    torch.optim.AdamW: _Translation("adamw", {"amsgrad": False}),
+    torch.optim.Adagrad: _Translation("adagrad"),
+    torch.optim.RMSprop: _Translation("rmsprop", {"centered": False}),
+}
+_NEVER = {"maximize": False, "differentiable": False}
+_TORCH_NAMES = {"learning_rate": "lr", "epsilon": "eps"}
+
+
+class Hyperparameters:
+    """Reads the parameter groups of one PyTorch optimizer."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raises InvalidArgument for an optimizer that the servers cannot run."""
+        self._name = type(optimizer).__name__
+        translation = _TRANSLATIONS.get(type(optimizer))
+        if translation is None:
+            supported = either(kind.__name__ for kind in _TRANSLATIONS)
+            raise InvalidArgument(
+                f"optimizer {type(optimizer).__module__}.{self._name} is not supported",
+                f"the servers run {supported} of torch.optim; {USE_DILOCO}",
+            )
+        check_no_state(optimizer.state.values())
+        if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+            raise InvalidArgument(
+                f"optimizer {self._name} has step hooks, which would never run",
+                "register them on the DistributedOptimizer",
+            )
+        kind, self._unsupported = translation.kind, {**_NEVER, **translation.unsupported}
+        if kind in ("adam", "adamw"):
+            decoupled = bool(optimizer.param_groups[0].get("decoupled_weight_decay", kind == "adamw"))
+            kind, self._unsupported["decoupled_weight_decay"] = "adamw" if decoupled else "adam", decoupled
+        self._kind = OPTIMIZERS[kind]
+        self._fields = tuple(self._kind.examples()[0].numbers())
+
+    def read(self, groups: Iterable[Mapping[str, Any]]) -> list[OptimizerSpec]:
+        """The current values of each group. Raises InvalidArgument for an unsupported option."""
+        return [self._read(group) for group in groups]
+
+    def _read(self, group: Mapping[str, Any]) -> OptimizerSpec:
+        for option, allowed in self._unsupported.items():
+            if group.get(option, allowed) != allowed:
+                raise InvalidArgument(f"{self._name}({option}={group[option]}) is not supported", USE_DILOCO)
+        values = {**group, **dict(zip(("beta1", "beta2"), group.get("betas", ()), strict=False))}
+        return self._kind.of({name: float(values[_TORCH_NAMES.get(name, name)]) for name in self._fields})
+
+
+def check_no_state(states: Iterable[Mapping[str, Any]]) -> None:
+    """Raises InvalidArgument for the state of an optimizer that has made steps, which the servers would ignore."""
+    if any(state and float(state.get("step", 1)) for state in states):
+        raise InvalidArgument(
+            "the optimizer's state (momentum, moments) cannot be transferred to the servers",
+            "load only the module's weights; to resume a run of paramserver, use `paramserver model load`",
+        )
+
+
+def to_torch(spec: OptimizerSpec, groups: Iterable[Any]) -> torch.optim.Optimizer:
+    """The PyTorch optimizer with the hyperparameters of one of paramserver's."""
+    kind = "momentum" if spec.kind == "sgd" else spec.kind
+    make = next(make for make, translation in _TRANSLATIONS.items() if translation.kind == kind)
+    options: dict[str, Any] = {
+        _TORCH_NAMES.get(name, name): value if isinstance(value, bool) else decimal(value)
+        for name, value in spec.numbers().items()
+    }
+    if "beta1" in options:
+        options["betas"] = options.pop("beta1"), options.pop("beta2")
+    return make(groups, **options)

@@ -1,0 +1,100 @@
+"""Handles parameters that were changed outside `step()`, usually by `load_state_dict`.
+
+Before a model's first step the new values become its initial weights. A script that is restarted loads the same
+weights again; that is recognized by their digests, and training resumes from the servers' weights. Any other change is
+an error, because the next step would undo it.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.wire.checksum import digest
+from paramserver.wire.records import Record
+from paramserver.wire.spec import Mode
+from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
+from paramserver.worker.client import Client
+from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.model import Model
+from paramserver.worker.pytorch.weights import Weights
+
+LOADED = "loaded"
+"""The key of the record with the digests of the loaded weights."""
+_POLL_S = 0.05
+
+
+def changed_error(names: list[str], step: int) -> FailedPrecondition:
+    several = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
+    return FailedPrecondition(
+        f"parameter {names[0]!r}{several} was changed outside step(), and the servers' weights of step {step} would "
+        "overwrite the change; nothing was applied",
+        "load weights before you create the optimizer, or use a new model name to start from them; "
+        "optimizer.broadcast_parameters() undoes the change; DiLoCo allows changes such as clamping",
+    )
+
+
+def were_loaded_before(model: Model, weights: Weights, names: list[str], timeout: float | None) -> bool:
+    """Whether these parameters have the values that were loaded before the model's first step."""
+    record, _ = model._calls.result(model._calls.start(model._engine.values.get(0, LOADED), timeout, "loaded weights"))
+    return record is not None and all(_digest(*one) in record.value for one in weights.values(names).items())
+
+
+def _digest(name: str, values: npt.NDArray[np.float32]) -> bytes:
+    return digest([name.encode(), np.ascontiguousarray(values).reshape(-1).data.cast("B")])
+
+
+def make_initial(client: Client, model: Model, weights: Weights, timeout: float | None) -> None:
+    """Replace the initial weights of a model that has made no step. Every rank calls this, and the lowest one loads.
+
+    Raises:
+        FailedPrecondition: the ranks have loaded different weights.
+    """
+    current = model._engine.model
+    described = client.describe(model.name, timeout=timeout)
+    held = [one.rank for one in described.ranks if one.held]
+    loader = min(held, default=model.rank) if model.spec.mode is Mode.ELASTIC else 0
+    if described.model == current.model and model.rank == loader:
+        described = _load(client, model, weights, timeout)
+    deadline = time.monotonic() + (client.timeout if timeout is None else timeout)
+    while described.model == current.model:
+        if time.monotonic() > deadline:
+            raise _different(
+                f"rank {model.rank} changed its parameters before the first step, but rank {loader} did not"
+            )
+        time.sleep(_POLL_S)
+        described = client.describe(model.name, timeout=timeout)
+    model._reopen(described, timeout)
+    with client.model(model.name, timeout=timeout) as reader:  # receives float32, whatever this rank's codec is
+        stored = reader.pull(version=0, timeout=timeout)
+    for name, own in weights.values(weights.parameters).items():
+        if not np.array_equal(own, stored[name], equal_nan=True):
+            raise _different(f"rank {model.rank} has loaded other values for {name!r} than rank {loader}")
+
+
+def _different(cause: str) -> FailedPrecondition:
+    return FailedPrecondition(cause, "load the same weights on every rank, or load them before creating the optimizer")
+
+
+def _load(client: Client, model: Model, weights: Weights, timeout: float | None) -> Description:
+    layout, values = model._engine.layout, weights.values()
+    checkpoint = Checkpoint(
+        spec=model.spec,
+        step=0,
+        weights=layout.flatten(values),
+        slots=model.spec.optimizer.first_state(layout.elements)[0],
+        scalars=initial_scalars(layout),
+        rates=tuple(sorted(dict(model._engine.model.rates).items())),
+    )
+    record = Record(LOADED, 0, 0, b"".join(_digest(*one) for one in values.items()))
+    try:
+        return client._calls.result(client._start_replace(replace(checkpoint, records=(record,)), timeout))
+    except FailedPrecondition:
+        if model.spec.param_groups:
+            raise
+        # An older server keeps no records. A restart then reports the change instead of recognizing it.
+        return client._calls.result(client._start_replace(checkpoint, timeout))
