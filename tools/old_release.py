@@ -20,7 +20,6 @@ LEFT_OUT = (
     "consensus/simulation/",
     "paramserver/lab/",
     "worker/data/",
-    "worker/device/",
     "worker/jax.py",
     "worker/reference/",
     "worker/torch.py",
@@ -33,7 +32,9 @@ def main(commit: str) -> Path:
     path = ROOT / "tests/compat" / f"release-{commit}.tar.xz"
     with tarfile.open(fileobj=io.BytesIO(whole)) as sources, tarfile.open(path, "w:xz", preset=9) as stored:
         for member in sources:
-            if member.name.endswith(".py") and not member.name.startswith(LEFT_OUT):
+            if member.issym():
+                stored.addfile(member)
+            elif member.name.endswith(".py") and not member.name.startswith(LEFT_OUT):
                 stored.addfile(member, sources.extractfile(member))
     return path
 

@@ -112,7 +112,7 @@ def changed(said: dict[str, Any], *where: Any) -> dict[str, Any]:
     ("change", "message"),
     [
         (("kind", "something else"), "no checkpoint of paramserver"),
-        (("version", 2), "version 2, this program reads 1"),
+        (("version", 3), "version 3, this program reads 1 and 2"),
         (("step", -1), "steps or digests that cannot be"),
         (("step", 2.5), "steps or digests that cannot be"),
         (("learning_rates", [[3, -1.0]]), "learning rate"),
