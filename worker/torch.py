@@ -120,6 +120,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._sent_with: list[OptimizerSpec] | float | None = None
         """The hyperparameters or the rate with which the step is being sent early."""
         self._started = self._replaying = self._checked = self._restored = self._warned = False
+        self._scale_lost = False
+        """A GradScaler's step failed, so the gradients may or may not be unscaled."""
         with contextlib.ExitStack() as undo:
             self._weights = Weights(source, None if self._stock is None else self._stock.param_groups)
             undo.callback(self._weights.close)
@@ -218,6 +220,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         try:
             return self._step(closure, self._timeout if timeout is None else timeout)
         except BaseException:
+            self._scale_lost |= getattr(self, "grad_scale", None) is not None and not self._gradients.waiting
             for attribute in ("grad_scale", "found_inf"):  # a GradScaler removes these only after a step that returns
                 self.__dict__.pop(attribute, None)
             raise
@@ -237,6 +240,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 raise
             if submitted is None:
                 gradients.discard()
+                gradients.may_stream = False
                 return loss
             future, gradients.waiting = submitted, True
         future.result()
@@ -422,6 +426,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     # --- during the backward pass
 
     def _accumulated(self) -> None:
+        self._scale_lost = False
         if self._tracker is not None:
             self._tracker.computing()
 
@@ -455,6 +460,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _submit(self, timeout: float | None) -> Future[Tensors] | None:
         """Check the step and submit it. None: a GradScaler leaves it out on this rank, which computes it again."""
         self.model._check()
+        if self._scale_lost:
+            raise FailedPrecondition("the GradScaler's last step failed", "call zero_grad() and compute the step again")
         gradients, scaled = self._gradients, hasattr(self, "found_inf")
         scale, overflow = getattr(self, "grad_scale", None), bool(getattr(self, "found_inf", False))
         if overflow and self._stock is None:

@@ -100,7 +100,7 @@ class Gradients:
 
     def discard(self) -> None:
         """The gradients so far were zeroed or rejected."""
-        self.irregular |= bool(self._seen)
+        self.irregular |= self.open is not None and bool(self._seen)
         self._seen.clear()
 
     def done(self) -> None:

@@ -213,3 +213,25 @@ def test_the_example_outlives_a_worker_that_is_killed(cluster: Cluster) -> None:
         float(re.search(words, calm)[1]) for words in (r"step 0, loss ([\d.]+)", r"digest .*, loss ([\d.]+)")
     )  # type: ignore[index]
     assert last < first / 4
+
+
+def test_groups_a_schedule_and_clipping_are_those_of_optax(cluster: Cluster) -> None:
+    params = {"w": jnp.ones((3, 2)), "b": jnp.ones(2)}
+    schedule = optax.linear_schedule(0.1, 0.01, 5)
+    theirs = optax.chain(
+        optax.clip_by_global_norm(1.0), optax.adamw(schedule, weight_decay=0.1, mask={"w": True, "b": False})
+    )
+    expected, their_state = params, theirs.init(params)
+    groups = [{"params": ["b"], "weight_decay": 0.0}]
+    with paramserver.connect(cluster.endpoints) as client:
+        spec = paramserver.adamw(weight_decay=0.1)
+        ours = paramserver.jax.optimizer(client, "groups", spec, param_groups=groups, max_grad_norm=1.0)
+        state = ours.init(params)
+        for step in range(5):
+            grads = jax.tree.map(lambda leaf, step=step: leaf * (step - 1.8), expected)
+            params, state = ours.step(grads, state, hyperparameters={"learning_rate": schedule(step)})
+            updates, their_state = theirs.update(grads, their_state, expected)
+            expected = optax.apply_updates(expected, updates)
+            assert ours.model.grad_norm == pytest.approx(float(optax.tree.norm(grads)), rel=1e-5)
+    for name in params:
+        np.testing.assert_allclose(params[name], expected[name], rtol=1e-4)

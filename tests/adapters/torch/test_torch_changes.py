@@ -137,6 +137,19 @@ def test_the_usual_gradscaler_loop(servers, form):
     assert_close(net, reference)
 
 
+def test_scaled_gradients_are_not_applied_after_the_scalers_step_failed(servers):
+    net, scaler = Net(), torch.amp.GradScaler("cpu")
+    with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
+        scaler.scale(loss_of(net, 0)).backward()
+        optimizer.param_groups[0]["lr"] = -1.0
+        with pytest.raises(errors.InvalidArgument, match="learning_rate"):
+            scaler.step(optimizer)
+        optimizer.param_groups[0]["lr"] = 0.1
+        with pytest.raises(errors.FailedPrecondition, match="compute the step again"):
+            scaler.step(optimizer)
+        step_once(net, optimizer, 0)
+
+
 PARAMETER_CHANGES = {
     "load_state_dict": lambda net: net.load_state_dict(Net(seed=9).state_dict()),
     "clamp": lambda net: net.first.bias.data.clamp_(-0.01, 0.01),

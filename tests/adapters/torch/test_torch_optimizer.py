@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 import torch
 
+import paramserver
 from paramserver import errors
 from paramserver.torch import DistributedOptimizer
 from tests.adapters.torch.kit import loss_of, net_of, optimizer_of, plain, same, trained, usual, values
 from tests.unit.worker.fake import FakeCluster
-from tests.unit.worker.helpers import client_of, until
+from tests.unit.worker.helpers import client_of
 
 
 @pytest.mark.parametrize("overlap", [True, False])
@@ -20,13 +21,13 @@ def test_a_loop_as_everybody_writes_it(overlap: bool) -> None:
     assert trained(4, usual, overlap=overlap)
 
 
-def test_gradients_are_on_their_way_during_the_backward_pass() -> None:
+def test_nothing_is_sent_before_step_to_servers_that_cannot_hold_it() -> None:
     cluster = FakeCluster()
     net = net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
         usual(net, optimizer, 0)
         loss_of(net, 1).backward()
-        until(lambda: all(version == 2 for version in cluster.models[1].versions.values()))
+        assert optimizer._gradients.open is None
         before = values(net)
         assert all(torch.equal(parameter, before[name]) for name, parameter in net.named_parameters())
         optimizer.step()
@@ -120,7 +121,7 @@ def test_a_changed_gradient_is_refused_before_anything_is_sent_and_later_too() -
         loss_of(net, 0).backward()
         net[0].weight.grad.mul_(2)
         with pytest.raises(
-            errors.FailedPrecondition, match=r"tensor '0.weight': .* would have been sent .*overlap=False"
+            errors.FailedPrecondition, match=r"tensor '0.weight': .* nothing was applied.*overlap=False"
         ):
             optimizer.step()
         assert len(cluster.frames) == sent
@@ -128,7 +129,7 @@ def test_a_changed_gradient_is_refused_before_anything_is_sent_and_later_too() -
         optimizer.zero_grad()
         loss_of(net, 1).backward()
         net[2].bias.grad = torch.zeros(48)
-        with pytest.raises(errors.FailedPrecondition, match=r"tensor '2.bias': .* was already sent"):
+        with pytest.raises(errors.FailedPrecondition, match=r"tensor '2.bias': .* nothing was applied"):
             optimizer.step()
 
 
@@ -190,13 +191,14 @@ def test_gradients_in_pieces() -> None:
     assert trained(3, pieces, overlap=False)
 
 
-def test_a_second_backward_pass_is_noticed() -> None:
-    net = net_of()
-    with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
-        loss_of(net, 0).backward()
-        with pytest.raises(errors.FailedPrecondition, match=r"tensor '2.*a second one in step 0; no_sync"):
-            loss_of(net, 1).backward()
-        assert optimizer.model.step == 0
+def test_a_second_backward_pass_accumulates() -> None:
+    def twice(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
+        optimizer.zero_grad()
+        loss_of(net, 2 * step).backward()
+        loss_of(net, 2 * step + 1).backward()
+        optimizer.step()
+
+    assert trained(3, twice)
 
 
 class Failing(torch.autograd.Function):
@@ -236,19 +238,18 @@ def test_a_backward_pass_that_failed_before_anything_was_sent_is_forgotten(steps
         assert optimizer.model.step == steps + 1
 
 
-def test_a_backward_pass_that_failed_with_a_part_on_its_way_is_taken_up_by_another_optimizer() -> None:
-    net = net_of()
-    with client_of(FakeCluster()) as client:
-        with optimizer_of(client, net) as optimizer:
-            usual(net, optimizer, 0)
-            optimizer.zero_grad()
-            fails_half_way(net)
-            with pytest.raises(errors.FailedPrecondition, match=r"in step 1, of which a part is on .*make another opt"):
-                usual(net, optimizer, 1)
-        with optimizer_of(client, net) as optimizer:
-            assert optimizer.model.step == 1
-            usual(net, optimizer, 1)
-            assert optimizer.model.step == 2
+def test_a_backward_pass_that_failed_with_a_part_on_its_way_is_withdrawn(servers: str) -> None:
+    net, reference = net_of(), net_of()
+    with paramserver.connect(servers) as client, optimizer_of(client, net, name="withdrawn") as optimizer:
+        other = plain(reference)
+        for step in range(4):
+            if step == 2:
+                optimizer.zero_grad()
+                fails_half_way(net)
+                assert optimizer._gradients.open is not None
+            usual(net, optimizer, step)
+            usual(reference, other, step)
+    assert same(net, reference)
 
 
 def test_a_closure() -> None:

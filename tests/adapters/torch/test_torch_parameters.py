@@ -154,8 +154,8 @@ def test_what_else_the_constructor_refuses() -> None:
     with client_of(FakeCluster()) as client:
         with pytest.raises(errors.InvalidArgument, match=r"named_parameters\(\)"):
             DistributedOptimizer(paramserver.sgd(0.5), net.parameters(), name="net", servers=client)  # type: ignore[arg-type]
-        with pytest.raises(errors.InvalidArgument, match="optimizer SGD; expected sgd"):
-            DistributedOptimizer(plain(net), net.named_parameters(), name="net", servers=client)  # type: ignore[arg-type]
+        with pytest.raises(errors.InvalidArgument, match=r"optimizer builtins\.str is not supported"):
+            DistributedOptimizer("sgd", net.named_parameters(), name="net", servers=client)  # type: ignore[arg-type]
         with pytest.raises(errors.InvalidArgument, match="unused 'never'"):
             optimizer_of(client, net, unused="never")
         with pytest.raises(errors.InvalidArgument, match="rank 2; expected 0 to 1"):

@@ -140,6 +140,29 @@ def test_a_script_that_is_killed_in_every_step_gives_the_same_bits(servers, loop
     assert found == expected
 
 
+@pytest.mark.parametrize("persistent", [False, True])
+def test_a_loader_with_worker_processes_continues_with_the_same_batch(servers, persistent):
+    def run(job, seen, until):
+        torch.manual_seed(0)
+        net, optimizer, _ = made(job)
+        loader = StatefulDataLoader(range(6), batch_size=2, shuffle=True, num_workers=1, persistent_workers=persistent)
+        with optimizer:
+            optimizer.track(loader=loader)
+            for _ in optimizer.epochs(3):
+                for batch in loader:
+                    seen.add((optimizer.model.step, *batch.tolist()))
+                    step_once(net, optimizer, 0)
+                    if optimizer.model.step == until:
+                        return
+
+    expected, found, job = set(), set(), Job(servers)
+    run(Job(servers), expected, None)
+    for until in (2, 4, None):
+        run(job, found, until)
+    assert found == expected
+    assert len(found) == 9
+
+
 def test_a_checkpoint_contains_the_tracked_state(servers, tmp_path):
     reference, *_ = script(Job(servers), by_epochs, True, set())
     for place in ("computed", "applied"):

@@ -12,16 +12,15 @@ from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
 
-def test_a_gradient_that_is_not_finite_names_its_tensor() -> None:
+def test_a_gradient_that_is_not_finite_names_its_tensor(servers: str) -> None:
     """bad input: gradients that are not finite: in the first step nothing is sent and training can go on, later it is
     said in the backward pass."""
-    net, cluster = net_of(), FakeCluster()
-    with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
-        sent = len(cluster.frames)
+    net = net_of()
+    with paramserver.connect(servers) as client, optimizer_of(client, net, name="not finite") as optimizer:
         (loss_of(net, 0) * torch.nan).backward()
         with pytest.raises(errors.NonFinite, match=r"nan in tensor '2.bias' at element 0"):
             optimizer.step()
-        assert len(cluster.frames) == sent
+        assert optimizer.model.step == 0
         usual(net, optimizer, 0)
         optimizer.zero_grad()
         with pytest.raises(errors.NonFinite, match=r"gradient of step 1: nan in tensor '2.*this tensor was not put"):
