@@ -49,6 +49,9 @@ class JobPlan:
     log_folder: Path | None = None
     gpus: str | None = None
 
+    def session_file(self, rank: int) -> Path:
+        return self.session_folder.absolute() / f"rank{rank}.session"
+
     def environment(self, rank: int, restarts: int, base: Mapping[str, str]) -> dict[str, str]:
         """The environment of worker `rank` after so many restarts: `base`, and what a launcher sets, by our names and
         by torchrun's."""
@@ -57,7 +60,7 @@ class JobPlan:
             "PARAMSERVER_SERVERS": self.servers,
             "PARAMSERVER_RANK": str(rank),
             "PARAMSERVER_RANKS": count,
-            "PARAMSERVER_SESSION": str(self.session_folder.absolute() / f"rank{rank}.session"),
+            "PARAMSERVER_SESSION": str(self.session_file(rank)),
             "RANK": str(rank),
             "WORLD_SIZE": count,
             "LOCAL_RANK": str(rank),
@@ -102,6 +105,7 @@ class Job:
     def run(self) -> int:
         """Run until no worker is left. Returns 0, or the exit code of the first worker that failed for good, or 128 +
         the signal that ended the job."""
+        sessions = self._session_versions()
         with self._selector, self._signals():
             try:
                 for rank in range(self._plan.workers):
@@ -124,7 +128,32 @@ class Job:
             finally:
                 for worker in list(self._workers.values()):
                     worker.kill()
+        if self._code is None:
+            self._warn_about_unused_sessions(sessions)
         return self._code or 0
+
+    # --- workers that never connected
+
+    def _session_versions(self) -> list[tuple[int, int] | None]:
+        """Identifies each rank's session file. A client replaces the file whenever it connects."""
+        versions: list[tuple[int, int] | None] = []
+        for rank in range(self._plan.workers):
+            try:
+                status = self._plan.session_file(rank).stat()
+                versions.append((status.st_ino, status.st_mtime_ns))
+            except OSError:
+                versions.append(None)
+        return versions
+
+    def _warn_about_unused_sessions(self, before: Sequence[tuple[int, int] | None]) -> None:
+        unused = [str(rank) for rank, version in enumerate(self._session_versions()) if version == before[rank]]
+        if len(unused) > 1:
+            self._say(
+                f"warning: ranks {', '.join(unused)} exited without using their session files. Unless the script "
+                "passes its own servers or session file, it did not connect: each rank trained alone, probably on the "
+                "same batches. Use paramserver.transformers.Trainer, paramserver.lightning.ParamServerStrategy or "
+                "paramserver.torch.DistributedOptimizer"
+            )
 
     # --- signals
 
