@@ -88,7 +88,7 @@ def test_two_processes_with_one_session(servers: str, tmp_path: Path) -> None:
     with paramserver.connect(servers, session_file=file) as one:
         first = opened(one, "shared", grace=20)
         first.join()
-        with pytest.raises(errors.SessionFileError, match="in use by another process"):
+        with pytest.raises(errors.SessionFileError, match="in use by another client"):
             paramserver.connect(servers, session_file=file)
         shutil.copy(file, copy)
         with paramserver.connect(servers, session_file=copy) as other:
