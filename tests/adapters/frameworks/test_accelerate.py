@@ -1,0 +1,66 @@
+"""Runs the Accelerate recipe of the guide on two ranks, with and without a worker that is killed.
+
+This file is also the workers' script.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from paramserver.lab.processes import Child
+
+ROOT = Path(__file__).parents[3]
+KILLED_AT = 6
+"""A step in the middle of the second epoch."""
+
+
+def recipe() -> str:
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/transformers.md").read_text(), re.DOTALL)
+    (found,) = (block for block in blocks if "Accelerator()" in block)
+    return found
+
+
+def work(directory: Path) -> None:
+    os.chdir(directory)
+    launched = dict(os.environ)
+    dies = launched["RANK"] == "1" and launched["TORCHELASTIC_RESTART_COUNT"] == "0"
+
+    def after_step(optimizer: Any) -> None:
+        if dies and optimizer.model.step == KILLED_AT:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    killed = recipe().replace("optimizer.step()", "optimizer.step(); after_step(optimizer)")
+    exec(killed, {"after_step": after_step})
+    os.environ.update(launched)
+    exec(recipe().replace('"accelerate"', '"intact"').replace('"result"', '"intact"'), {})
+
+
+@pytest.mark.timeout(600)
+def test_the_recipe_resumes_exactly(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "paramserver", "launch", "-n", "2", "--local-servers", str(tmp_path / "servers")]
+    command += ["--", sys.executable, __file__, str(tmp_path)]
+    job = Child("job", command, tmp_path / "job.log", environment={"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"})
+    job.start()
+    try:
+        assert job.wait(500) == 0, job.output()
+    finally:
+        job.terminate()
+    assert "rank 1 was killed by SIGKILL" in job.output()
+    assert "restart 2 of" not in job.output()
+    assert "identical gradients" not in job.output()
+    resumed, intact = (load_file(tmp_path / name / "model.safetensors") for name in ("result", "intact"))
+    torch.testing.assert_close(resumed, intact, rtol=0, atol=0)
+    assert (resumed["2.weight"] @ resumed["0.weight"]).mean() > 0.25, "training moves this from about 0 toward 1"
+
+
+if __name__ == "__main__":
+    work(Path(sys.argv[1]))

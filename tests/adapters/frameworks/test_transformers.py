@@ -1,0 +1,258 @@
+"""`paramserver.transformers.Trainer` against the stock Trainer, with real servers and real launchers.
+
+This file is also the workers' script. Importing Transformers is slow, so each job makes several runs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import runpy
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tokenizers
+import torch
+import transformers
+from safetensors.torch import load_file
+
+from paramserver.errors import FailedPrecondition, InvalidArgument
+from paramserver.lab.cluster import Cluster
+from paramserver.lab.processes import Child
+from paramserver.transformers import Trainer, TrainingArguments
+
+ROOT = Path(__file__).parents[3]
+END_S = 500.0
+VOCABULARY = 32
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture(scope="module")
+def servers() -> Iterator[str]:
+    with Cluster() as cluster:
+        yield cluster.endpoints
+
+
+def tiny(dropout: float) -> Any:
+    torch.manual_seed(0)
+    sizes = {"vocab_size": VOCABULARY, "n_positions": 16, "n_embd": 16, "n_layer": 1, "n_head": 2}
+    dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
+    return transformers.GPT2LMHeadModel(transformers.GPT2Config(bos_token_id=0, eos_token_id=0, **sizes, **dropouts))
+
+
+def rows(count: int) -> list[dict[str, Any]]:
+    """Sequences with different numbers of labels, so that a wrong token count changes the loss."""
+    tokens = torch.randint(VOCABULARY, (count, 12), generator=torch.Generator().manual_seed(count))
+    return [
+        {"input_ids": row, "labels": row.masked_fill(torch.arange(12) > 1 + index % 10, -100)}
+        for index, row in enumerate(tokens)
+    ]
+
+
+def noisy(features: list[dict[str, Any]]) -> dict[str, Any]:
+    batch = transformers.default_data_collator(features)
+    batch["input_ids"] = batch["input_ids"].masked_fill(torch.rand(batch["input_ids"].shape) < 0.2, 0)
+    return batch
+
+
+def make(output: Path, *, stock: bool = False, dropout: float = 0.0, given: Any = None, **options: Any) -> Any:
+    """A trainer for two epochs. With two ranks an epoch has three steps, and the last of them has only one batch."""
+    defaults = {
+        "num_train_epochs": 2,
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": 2,
+        "learning_rate": 1e-2,
+        "weight_decay": 0.1,
+        "logging_steps": 2,
+        "eval_strategy": "epoch",
+        "save_steps": 3,
+        "include_num_input_tokens_seen": "all",
+        "use_cpu": True,
+        "disable_tqdm": True,
+    }
+    module: Any = transformers if stock else sys.modules[Trainer.__module__]
+    args = module.TrainingArguments(str(output), **defaults | options)
+    return module.Trainer(tiny(dropout), args, **{"train_dataset": rows(20), "eval_dataset": rows(8)} | (given or {}))
+
+
+def history(trainer: Any) -> list[dict[str, float]]:
+    """The log without its measurements of time."""
+    return [
+        {key: value for key, value in entry.items() if not key.endswith(("runtime", "per_second"))}
+        for entry in trainer.state.log_history
+    ]
+
+
+def assert_close(found: list[dict[str, float]], expected: list[dict[str, float]]) -> None:
+    assert any("grad_norm" in entry for entry in expected)
+    for ours, theirs in zip(found, expected, strict=True):
+        assert ours == pytest.approx(theirs, rel=1e-4)
+
+
+# --- one rank
+
+
+@pytest.mark.parametrize("max_grad_norm", [1.0, 0.0])
+def test_one_rank_matches_the_stock_trainer(servers: str, tmp_path: Path, max_grad_norm: float) -> None:
+    stock = make(tmp_path / "stock", stock=True, dropout=0.1, max_grad_norm=max_grad_norm)
+    stock.train()
+    given = {"servers": servers, "name": f"one-{max_grad_norm}"}
+    ours = make(tmp_path / "ours", dropout=0.1, max_grad_norm=max_grad_norm, given=given)
+    ours.train()
+    assert_close(history(ours), history(stock))
+    assert ours.evaluate()["eval_loss"] == pytest.approx(stock.evaluate()["eval_loss"], rel=1e-4)
+
+
+def test_a_run_resumes_only_with_matching_arguments(servers: str, tmp_path: Path) -> None:
+    def again(**options: Any) -> Any:
+        return make(tmp_path / "again", given={"servers": servers}, **options)
+
+    first = again()
+    first.train()
+    with pytest.raises(FailedPrecondition, match=r"older \(step 3\)"):
+        again().train(str(tmp_path / "again/checkpoint-3"))
+    with pytest.raises(FailedPrecondition, match=r"newer \(step 10\)"):
+        make(tmp_path / "again", given={"servers": servers, "name": "empty"}).train(True)
+    with pytest.raises(FailedPrecondition, match="ends at step 4"):
+        again(max_steps=4).train()
+    with pytest.raises(FailedPrecondition, match="data seed was 42 and is now 1"):
+        again(data_seed=1).train()
+    finished = again()
+    finished.train(True)
+    assert_close(history(finished), history(first))
+    torch.testing.assert_close(finished.model.state_dict(), first.model.state_dict(), rtol=0, atol=0)
+    assert again(num_train_epochs=3).train().global_step == 15
+
+
+@pytest.mark.parametrize(
+    "option",
+    [{"deepspeed": "ds.json"}, {"fsdp": True}, {"fp16": True}, {"auto_find_batch_size": True}],
+    ids=lambda option: next(iter(option)),
+)
+def test_unsupported_arguments_are_named(tmp_path: Path, option: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument, match=next(iter(option))):
+        TrainingArguments(str(tmp_path), **option)
+
+
+def test_unsupported_optimizers_and_data_are_named(servers: str, tmp_path: Path) -> None:
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self) -> Iterator[Any]:
+            return iter(rows(4))
+
+    with pytest.raises(InvalidArgument, match="Adafactor"):
+        make(tmp_path, optim="adafactor", given={"servers": servers}).train()
+    with pytest.raises(InvalidArgument, match="IterableDataset"):
+        make(tmp_path, max_steps=2, given={"servers": servers, "train_dataset": Stream()}).train()
+    trainer = make(tmp_path, given={"servers": servers})
+    trainer.get_train_dataloader = lambda: torch.utils.data.DataLoader(rows(4))
+    with pytest.raises(InvalidArgument, match="same batches"):
+        trainer.train()
+
+
+# --- two ranks
+
+
+def run_job(launcher: list[str], job: str, directory: Path, **environment: str) -> str:
+    environment |= {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-m", *launcher, __file__, job, str(directory)]
+    child = Child(job, command, directory / "job.log", environment=environment)
+    child.start()
+    try:
+        assert child.wait(END_S) == 0, child.output()
+    finally:
+        child.terminate()
+    return child.output()
+
+
+def train_and_report(trainer: Any, directory: Path, run: str) -> None:
+    trainer.train()
+    result = {"history": history(trainer), "weights": trainer.model.state_dict()}
+    torch.save(result, directory / f"{run}-{os.environ['RANK']}.pt")
+
+
+def compare_with_ddp(directory: Path) -> None:
+    train_and_report(make(directory / "torchrun", dropout=0.1), directory, "ours")
+    assert not torch.distributed.is_initialized()
+    # DDP splits the evaluation batch of 8 sequences that each of our ranks evaluates completely.
+    stock = make(directory / "ddp", stock=True, dropout=0.1, per_device_eval_batch_size=4)
+    with pytest.raises(FailedPrecondition, match="process group"):
+        Trainer(stock.model, stock.args)
+    train_and_report(stock, directory, "ddp")
+    torch.distributed.destroy_process_group()
+
+
+def test_two_ranks_under_torchrun_match_ddp(servers: str, tmp_path: Path) -> None:
+    launcher = ["torch.distributed.run", "--nnodes", "1", "--nproc-per-node", "2", "--rdzv-backend", "c10d"]
+    launcher += ["--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
+    run_job(launcher, "compare_with_ddp", tmp_path, PARAMSERVER_SERVERS=servers, GLOO_SOCKET_IFNAME="lo")
+    for rank in (0, 1):
+        ours, ddp = (torch.load(tmp_path / f"{run}-{rank}.pt")["history"] for run in ("ours", "ddp"))
+        assert_close(ours, ddp)
+    assert sorted(path.name for path in (tmp_path / "torchrun").iterdir()) == ["checkpoint-3", "checkpoint-6"]
+
+
+class Kill(transformers.TrainerCallback):
+    """Rank 1 dies before it submits the second step of an epoch. Rank 0 dies after the last step of an epoch was
+    applied, so it must repeat the evaluation and the checkpoint."""
+
+    def __init__(self, directory: Path) -> None:
+        self._marker = directory / f"killed-{os.environ['RANK']}"
+
+    def _die_once(self) -> None:
+        if not self._marker.exists():
+            self._marker.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if (args.process_index, state.global_step) == (0, 2):
+            self._die_once()
+
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if (args.process_index, state.global_step) == (1, 4):
+            self._die_once()
+
+
+def kill_and_run_the_example(directory: Path) -> None:
+    for run, callbacks in (("killed", [Kill(directory)]), ("intact", [])):
+        given = {"data_collator": noisy, "callbacks": [transformers.EarlyStoppingCallback(9), *callbacks]}
+        options = {"num_train_epochs": 3, "save_strategy": "epoch", "load_best_model_at_end": True}
+        train_and_report(make(directory / run, dropout=0.1, given=given, **options), directory, run)
+    sys.argv[1:] = ["--model", str(directory / "tiny"), "--output", str(directory / "tuned")]
+    sys.argv += ["--steps", "3", "--length", "16"]
+    runpy.run_path(str(ROOT / "examples/finetune_gpt2.py"), run_name="__main__")
+
+
+def test_killed_workers_change_nothing_and_the_example_runs(tmp_path: Path) -> None:
+    letters = {letter: index for index, letter in enumerate("?abcdefghijklmnopqrstuvwxyz ")}
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(letters, [], unk_token="?"))
+    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(tmp_path / "tiny")
+    tiny(0.1).save_pretrained(tmp_path / "tiny")
+
+    launcher = ["paramserver", "launch", "-n", "2", "--local-servers", str(tmp_path / "servers"), "--", sys.executable]
+    output = run_job(launcher, "kill_and_run_the_example", tmp_path)
+
+    assert "restart 2 of 3" in output
+    assert "restart 3 of 3" not in output
+    assert "warning: rank" not in output
+    expected = torch.load(tmp_path / "intact-0.pt")
+    for rank in (0, 1):
+        found = torch.load(tmp_path / f"killed-{rank}.pt")
+        torch.testing.assert_close(found["weights"], expected["weights"], rtol=0, atol=0)
+        assert found["history"][:-1] == expected["history"][:-1]
+        assert found["history"][-1] == pytest.approx(expected["history"][-1])
+    for step in (3, 6, 9):
+        killed, intact = (tmp_path / run / f"checkpoint-{step}" for run in ("killed", "intact"))
+        weights = [load_file(one / "model.safetensors") for one in (killed, intact)]
+        torch.testing.assert_close(*weights, rtol=0, atol=0)
+        assert json.loads((killed / "trainer_state.json").read_text())["global_step"] == step
+    tuned = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "tuned")
+    assert not torch.equal(tuned.lm_head.weight, tiny(0.1).lm_head.weight)
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](Path(sys.argv[2]))
