@@ -1,0 +1,10 @@
+"""`ParamServerStrategy` for Lightning's `Trainer`; needs `pip install 'paramserver[lightning]'`."""
+
+try:
+    from paramserver.worker.lightning.strategy import ParamServerStrategy as ParamServerStrategy
+except ModuleNotFoundError as error:
+    if error.name not in ("lightning", "torch"):
+        raise
+    raise ImportError("paramserver.lightning needs Lightning: pip install 'paramserver[lightning]'") from None
+
+__all__ = ["ParamServerStrategy"]

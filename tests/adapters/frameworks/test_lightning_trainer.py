@@ -1,0 +1,231 @@
+"""`ParamServerStrategy` with one rank in this process: resuming at many points, and rejected settings."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+
+import lightning as L
+import pytest
+import torch
+from lightning.pytorch.callbacks import ModelCheckpoint, StochasticWeightAveraging
+from lightning.pytorch.plugins import MixedPrecision
+from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
+
+from paramserver import errors
+from paramserver.lab.cluster import Cluster
+from paramserver.lightning import ParamServerStrategy
+from tests.adapters.frameworks.lightning_job import Classifier, History, Kill, Samples
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+
+_names = itertools.count()
+
+
+class Interrupted(Exception):
+    pass
+
+
+def interrupt(_hook):
+    raise Interrupted
+
+
+class Module(Classifier):
+    """Its schedule does not depend on the length of the run, and it freezes a parameter in one epoch's hook."""
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), lr=0.02)
+        per_step = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.05, total_steps=30)
+        return [optimizer], [{"scheduler": per_step, "interval": "step"}]
+
+    def on_train_epoch_start(self):
+        if self.current_epoch == 1:
+            self.net[0].weight.requires_grad_(False)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        samples = Samples(20)
+        return (samples[index] for index in torch.randperm(20).tolist())
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with Cluster(1) as cluster:
+        yield cluster.endpoints
+
+
+@pytest.fixture(autouse=True)
+def seed_variables(monkeypatch):
+    """Removes the variables that `seed_everything` sets."""
+    monkeypatch.setenv("PL_GLOBAL_SEED", "1")
+    monkeypatch.setenv("PL_SEED_WORKERS", "0")
+
+
+def shuffled():
+    return DataLoader(Samples(20), batch_size=4, shuffle=True)
+
+
+class Run:
+    """One model on the servers. Each `fit` creates all objects again, as a restarted script does."""
+
+    def __init__(self, servers, directory, loader=shuffled, **settings):
+        self.servers, self.loader, self.settings = servers, loader, settings
+        self.name = f"run{next(_names)}"
+        self.directory = directory / self.name
+        self.directory.mkdir()
+
+    def fit(self, *callbacks, module=Module, ckpt_path=None, **settings):
+        L.seed_everything(1, verbose=False)
+        net, history = module(), History()
+        self.trainer = L.Trainer(
+            **{"max_epochs": 3, "logger": False, "enable_progress_bar": False} | self.settings | settings,
+            strategy=ParamServerStrategy(name=self.name, servers=self.servers),
+            accelerator="cpu",
+            enable_model_summary=False,
+            callbacks=[history, ModelCheckpoint(self.directory, save_top_k=-1), *callbacks],
+        )
+        self.trainer.fit(net, self.loader(), DataLoader(Samples(8), batch_size=4), ckpt_path=ckpt_path)
+        return {"weights": net.state_dict(), "history": history.epochs, "step": self.trainer.global_step}
+
+
+def assert_identical(result, expected):
+    torch.testing.assert_close(result, expected, rtol=0, atol=0)
+
+
+POINTS = [
+    "on_after_backward:0:0",
+    "on_train_batch_end:0:1",
+    "on_train_batch_start:0:2",
+    "on_validation_batch_end:0:3",
+    "on_train_epoch_start:0:3",
+    "on_before_optimizer_step:0:3",
+    "on_train_batch_end:0:5",
+    "on_train_epoch_end:0:6",
+    "on_after_backward:0:7",
+    "on_train_end:0:9",
+]
+SETTINGS = {
+    "distributed sampler": {},
+    "own shuffling": {"use_distributed_sampler": False, "val_check_interval": 1, "num_sanity_val_steps": 0},
+    "own generator": {
+        "use_distributed_sampler": False,
+        "loader": lambda: DataLoader(Samples(20), 4, shuffle=True, generator=torch.Generator().manual_seed(2)),
+    },
+    "weighted sampler": {
+        "reload_dataloaders_every_n_epochs": 1,
+        "loader": lambda: DataLoader(Samples(20), 4, sampler=WeightedRandomSampler(range(1, 21), 20)),
+    },
+    "no length": {"loader": lambda: DataLoader(Stream(), 4)},
+    "loader process": {"loader": lambda: DataLoader(Samples(20), 4, shuffle=True, num_workers=1)},
+}
+
+
+@pytest.mark.parametrize("settings", SETTINGS.values(), ids=SETTINGS)
+def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings):
+    expected = Run(servers, tmp_path, accumulate_grad_batches=2, **settings).fit()
+    run = Run(servers, tmp_path, accumulate_grad_batches=2, **settings)
+    for _ in POINTS:
+        with pytest.raises(Interrupted):
+            run.fit(Kill(run.directory, POINTS, interrupt))
+    assert_identical(run.fit(), expected)
+    assert len(list(run.directory.glob("*.ckpt"))) >= 3
+    assert not list(run.directory.glob("*-v1.ckpt"))
+
+
+def test_a_gradient_scaler_resumes_and_works_with_clipping(servers, tmp_path):
+    def fit(run, *callbacks):
+        scaler = torch.amp.GradScaler("cpu", init_scale=2.0**19, growth_interval=3)  # overflows at first
+        result = run.fit(*callbacks, plugins=[MixedPrecision("16-mixed", "cpu", scaler)], gradient_clip_val=0.5)
+        return result | {"scale": scaler.get_scale()}
+
+    expected, run = fit(Run(servers, tmp_path)), Run(servers, tmp_path)
+    with pytest.raises(Interrupted):
+        fit(run, Kill(run.directory, ["on_train_batch_end:0:7"], interrupt))
+    assert_identical(fit(run), expected)
+    assert expected["scale"] < 2.0**19
+    assert expected["history"][-1]["val_loss"] < expected["history"][0]["val_loss"]
+
+
+def test_a_finished_run_is_unchanged_by_fit_and_can_be_extended(servers, tmp_path):
+    run = Run(servers, tmp_path)
+    run.fit(max_steps=3)
+    assert_identical(run.fit(max_epochs=2)["weights"], run.fit(max_epochs=2)["weights"])
+    extended, expected = run.fit(), Run(servers, tmp_path).fit()
+    assert_identical(extended, expected)
+    with pytest.raises(errors.FailedPrecondition, match="beyond max_steps or max_epochs"):
+        run.fit(max_epochs=2)
+
+
+def test_ckpt_path_must_be_of_the_servers_step(servers, tmp_path):
+    run = Run(servers, tmp_path)
+    run.fit(max_epochs=2)
+    first, last = sorted(run.directory.glob("*.ckpt"))
+    with pytest.raises(errors.FailedPrecondition, match=r"step 5, which is older than .* at step 10"):
+        run.fit(ckpt_path=first)
+    new = Run(servers, tmp_path)
+    with pytest.raises(errors.FailedPrecondition, match=r"step 10, which is newer than .* at step 0"):
+        new.fit(ckpt_path=last)
+    assert_identical(run.fit(ckpt_path=last), new.fit())
+
+
+def test_stored_results_are_not_reported_for_other_test_data(servers, monkeypatch):
+    def test(size):
+        monkeypatch.setattr("paramserver.worker.lightning.collectives._calls", Counter())  # as in a new process
+        L.seed_everything(1, verbose=False)
+        strategy = ParamServerStrategy(name="evaluation", servers=servers)
+        trainer = L.Trainer(strategy=strategy, accelerator="cpu", logger=False, enable_progress_bar=False)
+        return trainer.test(Module(), DataLoader(Samples(size), 4), verbose=False)
+
+    assert test(8) == test(8)
+    with pytest.raises(errors.FailedPrecondition, match="repeats a call of an earlier run"):
+        test(12)
+
+
+class TwoOptimizers(Module):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def configure_optimizers(self):
+        return [torch.optim.SGD(self.net[index].parameters(), lr=0.1) for index in (0, 1)]
+
+
+class OtherOptimizer(Module):
+    def configure_optimizers(self):
+        return torch.optim.LBFGS(self.parameters())
+
+
+class OwnClipping(Module):
+    def on_before_optimizer_step(self, optimizer):
+        self.clip_gradients(optimizer, gradient_clip_val=0.1)
+
+
+class ChangedGradients(Module):
+    def on_before_optimizer_step(self, optimizer):
+        torch.nn.utils.clip_grad_norm_(self.parameters(), 0.1)
+
+
+class SkippedStep(Module):
+    def optimizer_step(self, epoch, batch_idx, optimizer, optimizer_closure):
+        optimizer_closure()
+
+
+@pytest.mark.parametrize(
+    ("callbacks", "settings", "cause"),
+    [
+        ([], {"module": TwoOptimizers}, "several optimizers"),
+        ([], {"module": OtherOptimizer}, "LBFGS"),
+        ([], {"module": OwnClipping}, "clip_gradients"),
+        ([], {"module": ChangedGradients}, "gradient was changed"),
+        ([], {"module": SkippedStep}, "exactly once"),
+        ([], {"gradient_clip_val": 1, "gradient_clip_algorithm": "value"}, "gradient_clip_algorithm='value'"),
+        ([], {"sync_batchnorm": True}, "sync_batchnorm"),
+        ([], {"fast_dev_run": True}, "fast_dev_run"),
+        ([], {"val_check_interval": {"minutes": 1}}, "val_check_interval"),
+        ([StochasticWeightAveraging(0.1)], {}, "StochasticWeightAveraging"),
+    ],
+)
+def test_what_cannot_work_is_rejected_by_name(servers, tmp_path, callbacks, settings, cause):
+    with pytest.raises(errors.ParameterServerError, match=cause):
+        Run(servers, tmp_path).fit(*callbacks, **settings)

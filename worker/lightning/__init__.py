@@ -1,0 +1,1 @@
+"""The Lightning integration. `strategy` is the entry point."""
