@@ -139,6 +139,10 @@ bench-faults: install install-peers ## The drill of docs/benchmarks/faults.md fo
 bench-diloco: install install-peers install-torchft ## DiLoCo: loss, bytes, kills, thin links, beside torchft; tables and plot (about 20 minutes)
 	@tools/bench_diloco.sh $(ARGS)
 
+.PHONY: bench-recipe
+bench-recipe: install $(TORCH_STAMP) ## The standard PyTorch recipe compared with DDP: losses, kills, step times, tables (about 13 minutes)
+	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS); code=$$?; $(BIN)/python -m tools.tables write && exit $$code
+
 .PHONY: bench-check
 bench-check: install ## Whether a ratio of the stored results fell by more than a fifth below benchmarks/baseline.json
 	@$(BIN)/python -m benchmarks.check $(wildcard docs/benchmarks/*.json)

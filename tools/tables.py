@@ -22,6 +22,7 @@ from benchmarks.commits import report as commits
 from benchmarks.diloco import report as diloco
 from benchmarks.faults.peers import report as peers
 from benchmarks.pushpull import report as push_pull
+from benchmarks.recipe import report as recipe
 from tests.mutations import catalogue
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -43,6 +44,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "push-pull": lambda: push_pull.page(push_pull.load(PUSH_PULL), PUSH_PULL),
     "diloco": lambda: diloco.page(diloco.load(PUSH_PULL / "diloco.json")),
     "beside-torchft": lambda: diloco.for_readme(diloco.load(PUSH_PULL / "diloco.json")),
+    "recipe": lambda: recipe.page(stored("recipe")),
     "bf16-log": lambda: report.bf16_log(stored("push_pull_bf16_log")),
     "overload": lambda: report.overload([stored("overload"), stored("overload_workers")]),
     "client-overhead": lambda: report.client_overhead(stored("client_overhead")),

@@ -1,0 +1,1 @@
+"""The standard PyTorch training recipe on paramserver, compared with DistributedDataParallel (DDP)."""

@@ -1,0 +1,51 @@
+"""Compare the standard PyTorch training recipe on paramserver with DDP. See docs/benchmarks/recipe.md."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import time
+from importlib import metadata
+from pathlib import Path
+
+os.environ["OMP_NUM_THREADS"] = "1"  # before NumPy and PyTorch are imported
+
+from benchmarks.common import machine, results
+from benchmarks.recipe.goodput import goodput
+from benchmarks.recipe.losses import agreement, recovery
+from benchmarks.recipe.step_time import clipping, rate
+
+ROWS = {"agreement": agreement, "recovery": recovery, "rate": rate, "clipping": clipping, "goodput": goodput}
+STORED = Path(__file__).resolve().parents[1] / "results" / "recipe.json"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.recipe", description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="the rows to run (default: all)")
+    parser.add_argument("--quick", action="store_true", help="use small sizes, and store nothing without --out")
+    parser.add_argument("--out", type=Path, help="the file to merge into (default: benchmarks/results/recipe.json)")
+    arguments = parser.parse_args()
+    out = arguments.out or (None if arguments.quick else STORED)
+    stored = json.loads(out.read_text())["rows"] if out and out.exists() else {}
+    context = {
+        "quick": arguments.quick,
+        "command": machine.command("recipe"),
+        "machine": machine.machine(),
+        "versions": machine.versions() | {one: metadata.version(one) for one in ("torch", "transformers", "torchdata")},
+    }
+    rows = {}
+    for name in arguments.only:
+        print(f"running {name}", file=sys.stderr, flush=True)
+        start = time.monotonic()
+        rows[name] = ROWS[name](arguments.quick) | context | {"wall_s": round(time.monotonic() - start)}
+        if out:  # after every row, so that a later failure loses nothing
+            stored[name] = rows[name]
+            results.save({"rows": {one: stored[one] for one in ROWS if one in stored}}, str(out))
+    results.write({"rows": rows}, None)
+    return 0 if arguments.quick or all(row["met"] for row in rows.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,110 @@
+"""The training script: `python -m benchmarks.recipe.train DIRECTORY SETTINGS_JSON`.
+
+Each rank appends one JSON line per step to `rankN.jsonl` in the directory, and writes a digest of its final weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import torch
+import torch.distributed as dist
+
+from benchmarks.recipe import checkpoints, workload
+from benchmarks.recipe.settings import ACCUMULATION, MAX_GRAD_NORM, MODEL, WORKERS, Settings
+
+Steps: TypeAlias = Iterator[tuple[int, float, float]]
+"""The number, loss and gradient norm of each completed step."""
+
+
+def accumulate(net: torch.nn.Module, batches: list[torch.Tensor], no_sync: Any = contextlib.nullcontext) -> float:
+    total = 0.0
+    for index, batch in enumerate(batches, start=1):
+        with no_sync() if index < len(batches) else contextlib.nullcontext():
+            loss = net(batch, labels=batch).loss / len(batches)
+            loss.backward()
+        total += loss.item()
+    return total
+
+
+def on_paramserver(net: torch.nn.Module, settings: Settings, rank: int) -> Steps:
+    from paramserver.torch import DistributedOptimizer  # here, so that DDP's restarts do not pay for the import
+
+    loader = workload.loader(rank, settings.shuffle)
+    with DistributedOptimizer(workload.adamw(net), net, name=MODEL, max_grad_norm=MAX_GRAD_NORM) as optimizer:
+        scheduler = workload.schedule(optimizer, settings.steps)
+        optimizer.track(scheduler=scheduler, loader=loader)
+        batches = workload.batches(loader, workload.first_epoch(optimizer.model.step))
+        for step in optimizer.model.steps(settings.steps):
+            optimizer.zero_grad()
+            loss = accumulate(net, [next(batches) for _ in range(ACCUMULATION)], optimizer.no_sync)
+            optimizer.step()
+            scheduler.step()
+            yield step, loss, optimizer.grad_norm
+
+
+def on_ddp(net: torch.nn.Module, settings: Settings, rank: int, directory: Path) -> Steps:
+    # A new store per restart keeps gloo from connecting to the addresses of dead workers.
+    store = directory / f"store-{os.environ['TORCHELASTIC_RESTART_COUNT']}"
+    dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=WORKERS)
+    loader, optimizer = workload.loader(rank, settings.shuffle), workload.adamw(net)
+    scheduler = workload.schedule(optimizer, settings.steps)
+    shared = {"net": net, "optimizer": optimizer, "scheduler": scheduler}
+    first = checkpoints.load(directory, shared, loader)
+    ddp = torch.nn.parallel.DistributedDataParallel(net, gradient_as_bucket_view=True)
+    batches = workload.batches(loader, workload.first_epoch(first))
+    for step in range(first, settings.steps):
+        optimizer.zero_grad()
+        loss = accumulate(ddp, [next(batches) for _ in range(ACCUMULATION)], ddp.no_sync)
+        norm = torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_GRAD_NORM)
+        optimizer.step()
+        scheduler.step()
+        if settings.interval and (step + 1) % settings.interval == 0:
+            checkpoints.save(directory, step + 1, shared, loader)
+        yield step, loss, norm.item()
+    dist.destroy_process_group()
+
+
+def in_one_process(net: torch.nn.Module, settings: Settings) -> Steps:
+    sources = [workload.batches(workload.loader(rank, settings.shuffle), 0) for rank in range(WORKERS)]
+    optimizer = workload.adamw(net)
+    scheduler = workload.schedule(optimizer, settings.steps)
+    for step in range(settings.steps):
+        optimizer.zero_grad()
+        loss = accumulate(net, [next(source) for source in sources for _ in range(ACCUMULATION)])
+        norm = torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_GRAD_NORM)
+        optimizer.step()
+        scheduler.step()
+        yield step, loss, norm.item()
+
+
+def main(directory: Path, settings: Settings) -> None:
+    rank, parent = int(os.environ.get("RANK", "0")), os.getppid()
+    net = workload.network(settings.dropout)
+    torch.manual_seed(1 + rank)
+    if settings.system == "paramserver":
+        steps = on_paramserver(net, settings, rank)
+    elif settings.system == "ddp":
+        steps = on_ddp(net, settings, rank, directory)
+    else:
+        steps = in_one_process(net, settings)
+    with (directory / f"rank{rank}.jsonl").open("a", buffering=1) as log:
+        for step, loss, norm in steps:
+            record = {"step": step, "loss": loss, "norm": norm, "pid": os.getpid(), "time": time.monotonic()}
+            log.write(json.dumps(record) + "\n")
+            if os.getppid() != parent:
+                sys.exit("the launcher has exited")
+    weights = b"".join(parameter.detach().numpy().tobytes() for parameter in net.parameters())
+    (directory / f"rank{rank}.sha256").write_text(hashlib.sha256(weights).hexdigest())
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), Settings(**json.loads(sys.argv[2])))

@@ -1,0 +1,29 @@
+"""The recipe benchmark runs at its quick size, merges its rows into stored results and renders them."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+from benchmarks.recipe import report
+from paramserver.lab.processes import completed
+
+ROOT = Path(__file__).parents[3]
+
+
+def test_a_partial_run_is_merged_into_the_stored_results(tmp_path: Path) -> None:
+    out = tmp_path / "recipe.json"
+    kept = json.loads((ROOT / "benchmarks/results/recipe.json").read_text())["rows"]["recovery"]
+    out.write_text(json.dumps({"rows": {"recovery": kept}}))
+    command = [sys.executable, "-m", "benchmarks.recipe", "--quick", "--only", "agreement"]
+    done = completed([*command, "--out", str(out)], 110, ROOT)
+    assert done.returncode == 0, done.stderr
+
+    result = json.loads(out.read_text())
+    rows = result["rows"]
+    assert list(rows) == ["agreement", "recovery"]
+    assert rows["recovery"] == kept
+    assert rows["agreement"]["met"]
+    assert rows["agreement"]["clipped_steps"] > 0
+    assert report.page(result).count("Not measured yet.") == 3
