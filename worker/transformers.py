@@ -248,7 +248,8 @@ class Trainer(transformers.Trainer):
         return self._progress.epoch, self._progress.batches
 
     def _connect(self) -> DistributedOptimizer:
-        stock = self.create_optimizer()
+        self.create_optimizer()  # an override may set the attribute without returning it
+        stock = self.optimizer
         self.optimizer = self._distributed = optimizer = DistributedOptimizer(
             stock,
             self.model,

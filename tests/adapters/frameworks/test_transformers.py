@@ -108,6 +108,14 @@ def test_one_rank_matches_the_stock_trainer(servers: str, tmp_path: Path, max_gr
     assert ours.evaluate()["eval_loss"] == pytest.approx(stock.evaluate()["eval_loss"], rel=1e-4)
 
 
+def test_the_default_arguments_of_transformers_work(servers: str, tmp_path: Path) -> None:
+    args = transformers.TrainingArguments(str(tmp_path / "defaults"))
+    trainer = Trainer(tiny(0.1), args, train_dataset=rows(8), servers=servers)
+    assert trainer.train().global_step == 3
+    assert (tmp_path / "defaults/checkpoint-3/model.safetensors").exists()
+    assert trainer.train().global_step == 3, "a second call resumes the finished run"
+
+
 def test_a_run_resumes_only_with_matching_arguments(servers: str, tmp_path: Path) -> None:
     def again(**options: Any) -> Any:
         return make(tmp_path / "again", given={"servers": servers}, **options)
