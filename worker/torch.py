@@ -306,6 +306,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise FailedPrecondition("epochs() cannot resume without track()", "call track(loader=...) first")
         return self._tracker.epochs(count)
 
+    def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
+        """Yield (index, batch) like `enumerate(loader)`, but continue the index in a resumed epoch. Raises
+        FailedPrecondition unless the loader is tracked."""
+        if self._tracker is None:
+            raise FailedPrecondition("enumerate() cannot resume without track()", "call track(loader=...) first")
+        return self._tracker.enumerate(loader)
+
     def begin_step(self) -> None:
         """Mark the point at which a restart resumes, before the step's first batch is fetched. `model.steps` and a
         tracked `StatefulDataLoader` do this automatically; other loops may call it. Raises what `track` raises."""

@@ -46,18 +46,24 @@ class Tracked:
 class TrackedLoader(Tracked):
     """A `StatefulDataLoader`. Its iterators report each fetch, because a step begins just before its first batch."""
 
-    def __init__(self, name: str, loader: Any, fetch: Callable[[Iterator[Any]], Any]) -> None:
-        """`fetch(iterator)` is called in place of `next(iterator)`."""
+    def __init__(self, name: str, loader: Any, fetch: Callable[[TrackedLoader, Iterator[Any]], Any]) -> None:
+        """`fetch(self, iterator)` is called in place of `next(iterator)`."""
         super().__init__(name, loader)
         self.get, self.set = self._state, self._restore
         self.passes = 0
         """How many passes over the data have begun."""
+        self.position = 0
+        """How many batches the current pass has yielded, also before a restart."""
+        self.carries = False
+        """Whether a step has ever continued past the end of a pass."""
+        self.counts_from_0 = False
+        """Whether the script may take the middle of a resumed pass for its beginning."""
         self._restored: dict[str, Any] | None = None
         """The state from which the next pass continues."""
         self._kind = kind = type(loader)
 
         def iterate(_: Any) -> Iterator[Any]:
-            return _Batches(self._begin_pass(), fetch)
+            return _Batches(self._begin_pass(), lambda iterator: fetch(self, iterator))
 
         # `for` looks `__iter__` up on the class, so the loader gets a subclass of its own.
         loader.__class__ = type(kind.__name__, (kind,), {"__iter__": iterate, "__module__": kind.__module__})
@@ -80,19 +86,43 @@ class TrackedLoader(Tracked):
     def _state(self) -> dict[str, Any] | None:
         if self._restored is not None or not self.passes:
             return self._restored  # asking the loader would start a pass
-        return {"state": self.target.state_dict(), "epoch": self.epoch, "passes": self.passes}
+        return {
+            "state": self.target.state_dict(),
+            "epoch": self.epoch,
+            "passes": self.passes,
+            "position": self.position,
+            "carries": self.carries,
+        }
 
     def _restore(self, state: dict[str, Any] | None) -> None:
         self._restored = state
         if state is not None:
-            self.passes = state["passes"]
+            self.passes, self.position, self.carries = state["passes"], state["position"], state["carries"]
             self.target.load_state_dict(state["state"])
+
+    def enumerate(self) -> Iterator[tuple[int, Any]]:
+        batches = iter(self.target)
+        self.counts_from_0 = False
+        return enumerate(batches, self.position)
+
+    def ended_within_step(self) -> None:
+        """A pass has ended with gradients that no step has used. Raises FailedPrecondition if a restart may be why."""
+        if self.counts_from_0 and not self.carries:
+            raise FailedPrecondition(
+                f"the resumed epoch of {self.name} ended with accumulated gradients and no step(); enumerate() counts "
+                "from 0 after a restart, so a test such as `i + 1 == len(loader)` misses the last batch",
+                "write the loop as `for i, batch in optimizer.enumerate(loader)`",
+            )
+        self.carries = True
+
+    def _new_pass(self) -> Iterator[Any]:
+        self.passes, self.position, self.counts_from_0 = self.passes + 1, 0, False
+        return self._kind.__iter__(self.target)
 
     def _begin_pass(self) -> Iterator[Any]:
         restored = self._restored
         if restored is None:
-            self.passes += 1
-            return self._kind.__iter__(self.target)
+            return self._new_pass()
         if restored["epoch"] != self.epoch:
             raise FailedPrecondition(
                 f"{self.name} resumes in epoch {restored['epoch']}, but the script has set epoch {self.epoch}",
@@ -100,8 +130,8 @@ class TrackedLoader(Tracked):
             )
         self._restored = None
         if restored["state"].get("_iterator_finished"):
-            self.passes += 1
-            return self._kind.__iter__(self.target)
+            return self._new_pass()
+        self.counts_from_0 = self.position > 0
         before = random_state()  # the original run did not create an iterator at this point
         try:
             return self._kind.__iter__(self.target)

@@ -147,12 +147,21 @@ class Tracker:
 
     def epochs(self, count: int) -> Iterator[int]:
         if not any(one.is_source for one in self._objects.values()):
-            raise FailedPrecondition("epochs() cannot resume within an epoch", "pass the data loader to track()")
+            raise FailedPrecondition(
+                "epochs() needs a tracked data loader, or a restart would repeat a part of an epoch",
+                "use a StatefulDataLoader of torchdata, and pass it to track()",
+            )
         self._counts_epochs = True
         while self._epoch < count:
             yield self._epoch
             self._epoch += 1
         self.begin()
+
+    def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
+        tracked = next((one for one in self._loaders if one.target is loader), None)
+        if tracked is None:
+            raise FailedPrecondition("enumerate() was given a loader that is not tracked", "pass it to track() first")
+        return tracked.enumerate()
 
     def begin(self) -> None:
         """A step begins here, unless its gradients are already being computed."""
@@ -168,7 +177,7 @@ class Tracker:
         self._stored = False
         return self._capture(explicit=True)
 
-    def _fetch(self, iterator: Iterator[Any]) -> Any:
+    def _fetch(self, loader: TrackedLoader, iterator: Iterator[Any]) -> Any:
         if self._record is None and not self._computing:
             self._warn_about_epochs()
             self._record = self._capture_beginning()
@@ -177,7 +186,10 @@ class Tracker:
         except StopIteration:
             if not self._explicit and not self._computing:
                 self._record = None  # the step begins in the next pass, after the code between two epochs
+            elif not self._explicit:
+                loader.ended_within_step()
             raise
+        loader.position += 1
         self._fetched = True
         return batch
 

@@ -163,6 +163,30 @@ def test_a_loader_with_worker_processes_continues_with_the_same_batch(servers, p
     assert len(found) == 9
 
 
+def test_accumulation_with_a_shorter_last_step_resumes_or_names_the_cause(servers):
+    def run(job, until=None, builtin=False):
+        net, optimizer, _ = made(job)
+        loader = StatefulDataLoader(range(5))
+        with optimizer:
+            optimizer.track(loader=loader)
+            for _ in optimizer.epochs(2):
+                for index, batch in (enumerate if builtin else optimizer.enumerate)(loader):
+                    loss_of(net, batch.item()).backward()
+                    if index % 2 or index + 1 == len(loader):
+                        optimizer.step()
+                        optimizer.zero_grad()
+                        if optimizer.model.step == until:
+                            return net
+        return net
+
+    job = Job(servers)
+    run(job, until=3, builtin=True)
+    with pytest.raises(errors.FailedPrecondition, match=r"optimizer\.enumerate\(loader\)"):
+        run(job, builtin=True)
+    run(job, until=5)
+    assert_equal(run(job), run(Job(servers)))
+
+
 def test_a_checkpoint_contains_the_tracked_state(servers, tmp_path):
     reference, *_ = script(Job(servers), by_epochs, True, set())
     for place in ("computed", "applied"):
