@@ -146,7 +146,7 @@ class Engine:
         lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
         self.step = self._seen = await lease.claim()
         self._lease = lease
-        self._resumed_step = self.step if lease.lease_epoch > 1 else None
+        self._resumed_step = self.step if lease.lease_epoch > 1 or self.step else None
         lease.start()
         for shard in self.model.shards:
             pusher = GroupPusher(shard.group, network=self._network, routes=self._routes, owner=self)
@@ -255,22 +255,36 @@ class Engine:
 
     @property
     def can_hold(self) -> bool:
-        """Whether all leaders are known to hold sums when a step asks them to."""
-        return all(pusher.holds for pusher in self._pushers.values())
+        """Whether the next step may be sent early, with a hold. All leaders must be known to support that. A resumed
+        step may not, because its first block shows that the rank is past the gathers before it (S18 gathers-are-final).
+        """
+        resuming = self._resumed_step is not None and self.step <= self._resumed_step
+        return not resuming and all(pusher.holds for pusher in self._pushers.values())
 
     async def withdraw(self) -> None:
         """Take back a step that was begun with a hold and not submitted (S15 held-sums). It may be begun again."""
         flight = self._flight
-        if flight is not None and self.in_flight:
-            for pusher in self._pushers.values():
-                pusher.drop()
-            await self._held().claim_again()
-            if self._held().step == flight.step and len(flight.unacknowledged) < self.layout.blocks:
-                cause = f"a server of an older version applied a part of step {flight.step} before it was submitted"
-                self._fail(FailedPrecondition(cause, "upgrade all servers, or pass overlap=False"))
-            elif not self._finishing:
-                self._flight = None
+        if flight is not None and flight.control.holds:
+            if self.in_flight:
+                for pusher in self._pushers.values():
+                    pusher.drop()
+                await self._held().claim_again()
+                self._check_held(flight)
+            # If the other ranks made the step without this one, `begin` finds that out again.
+            for task in self._finishing:
+                task.cancel()
+            self.check()
+            self._flight, self.step = None, flight.step
         self.check()
+
+    def _check_held(self, flight: StepInFlight) -> None:
+        """Fail if a leader ignored the hold. In elastic training, blocks may have had the step without this rank."""
+        applied = self.layout.blocks - len(flight.unacknowledged)
+        if self._elastic:
+            applied -= flight.duplicates
+        if applied and self._held().step == flight.step:
+            cause = f"a server of an older version applied a part of step {flight.step} before it was submitted"
+            self._fail(FailedPrecondition(cause, "upgrade all servers, or pass overlap=False"))
 
     async def wait(self, budget: Budget) -> StepInFlight:
         """Wait until the step in flight is done, and return it; if none is in flight, the last one. Raises

@@ -20,7 +20,7 @@ from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.shard.commands import encode
 from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.rank_values import AddGathered, PutState
+from paramserver.server.shard.rank_values import AddGathered, PutState, order_of
 from paramserver.server.shard.results import Answer, RejectReason
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.checksum import crc32c
@@ -62,7 +62,7 @@ class RankValuesService:
                 gather = aggregator.shard.values.gathered.get((command.position, command.key))
                 if gather is not None and gather.complete:
                     return pb.GatherResponse(gathered=gather.to_proto())
-                absent = sum(1 << rank for rank, step in aggregator.resumed.items() if step >= command.position)
+                absent = aggregator.past(order_of(command.position, command.key))
                 present = {} if gather is None else gather.values
                 missing = [rank for rank in aggregator.info.members if rank not in present and not absent >> rank & 1]
                 if command.rank not in present or not missing:

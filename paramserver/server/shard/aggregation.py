@@ -29,6 +29,7 @@ from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.wire.gradient_codecs import check_size
 from paramserver.wire.plan import decode_plan, disagreement
+from paramserver.wire.spec import Mode
 
 if TYPE_CHECKING:
     from paramserver.server.shard.leader import ShardLeader
@@ -83,8 +84,8 @@ class GradientAggregator:
         self._held: list[Round] = []
         """Rounds whose command apply refused because of a hold."""
         self._releases = Releases()
-        self.resumed: dict[int, int] = {}
-        """For each restarted rank that has pushed its first step: that step."""
+        self._passed: dict[int, tuple[int, int]] = {}
+        """By rank: its pushes show that it will join no gather before this one (`rank_values.order_of`)."""
         self.streams: dict[int, PushStream] = {}
         """The newest stream of each rank."""
         self.resync()
@@ -227,10 +228,27 @@ class GradientAggregator:
             else:
                 self._take(stream, frame, index, wants)
         stream.position = (step, index)
-        if frame.block == 0 and step == stream.hello.resumed_step:
-            self.resumed[stream.rank] = step
+        if frame.block == 0 and self._may_skip_gathers(stream.rank, step):
+            # A resumed step is never sent early. Any other one may be, and the rank can then still gather for it.
+            self._passed[stream.rank] = (step + 1, 0) if step == stream.hello.resumed_step else (step, step)
             self._leader.values_changed()
         return True
+
+    def _may_skip_gathers(self, rank: int, position: int) -> bool:
+        """Whether the rank can be at this position without having joined every earlier gather."""
+        stream = self.streams.get(rank)
+        resumed = stream is not None and stream.hello.resumed_step == position
+        return resumed or self.info.create.spec.mode is Mode.ELASTIC
+
+    def past(self, order: tuple[int, int]) -> int:
+        """The ranks that will never join that gather, as a bit mask (S18 gathers-are-final)."""
+        if self.info.create.spec.mode is Mode.ELASTIC and order[0] < self._versions[0]:
+            return self._all_ranks  # training has continued without the rank that asks
+        ranks = {rank for rank, passed in self._passed.items() if order < passed}
+        for later in self.shard.values.gathered.values():
+            if not later.complete and order < later.order:
+                ranks.update(rank for rank in later.values if self._may_skip_gathers(rank, later.position))
+        return sum(1 << rank for rank in ranks)
 
     def _release(self, stream: PushStream, frame: PushFrame) -> bool:
         """Record that the rank has released the step, and propose the sums that waited only for that."""

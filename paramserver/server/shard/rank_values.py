@@ -70,6 +70,10 @@ class Gathered:
     def ranks(self) -> int:
         return sum(1 << rank for rank in self.values)
 
+    @property
+    def order(self) -> tuple[int, int]:
+        return order_of(self.position, self.key)
+
     def to_proto(self) -> pb.Gathered:
         ranks = sorted(self.values)
         values = [self.values[rank] for rank in ranks]
@@ -127,6 +131,12 @@ class RankValues:
 
 
 NO_VALUES = RankValues({}, ())
+
+
+def order_of(position: int, key: str) -> tuple[int, int]:
+    """Where a gather is in the training loop: its position, then the step with which `Model.gather` begins the key."""
+    step = key[:KEY_BYTES_MAX].partition("/")[0]
+    return position, int(step) if step.isdecimal() else 0
 
 
 def _check_size(command: AddGathered | PutState, limit: int) -> None:
