@@ -26,6 +26,7 @@ from paramserver.server.shard.commands import Command, CreateShard, InitialBlock
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
+from paramserver.server.shard.rank_values import RankValues
 from paramserver.wire.checksum import digest
 from paramserver.wire.optimizers import adam, momentum, sgd
 from paramserver.wire.spec import Codec, ModelSpec, TensorSpec
@@ -78,8 +79,15 @@ def shard_digest(machine: StateMachine) -> bytes:
         for part in (
             repr((model, shard.info.create, shard.info.view, shard.info.open_epoch, shard.info.steps)).encode(),
             *(known for block in shard.published for _, known in block.digests),
+            values_digest(shard.values),
         )
     )
+
+
+def values_digest(values: RankValues) -> bytes:
+    """Equal for equal gathers and tracked state."""
+    gathered = [(name, sorted(one.values.items()), one.complete) for name, one in values.gathered.items()]
+    return digest([repr((gathered, values.records)).encode()])
 
 
 class TrainingLoad:

@@ -22,6 +22,7 @@ from functools import partial
 import paramserver.consensus.simulation.case as ledgers
 import paramserver.consensus.simulation.churn as churn
 import paramserver.consensus.simulation.run as ledger_runs
+import paramserver.lab.simulation.recipe as recipe
 import paramserver.lab.simulation.run as training
 import paramserver.lab.simulation.system as system
 from paramserver.consensus.simulation.case import Case
@@ -30,8 +31,8 @@ from paramserver.consensus.simulation.shrink import Shrunk, shrink
 from paramserver.wire.spec import Mode
 
 LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "training", "system", "reshaped", "keeping"
-ELASTIC, ROUNDS = "elastic", "rounds"
-KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS)
+ELASTIC, ROUNDS, RECIPE = "elastic", "rounds", "recipe"
+KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE)
 OF_SIXTEEN = (
     *(LEDGER, CHURN, LEDGER, TRAINING, LEDGER, CHURN, LEDGER, SYSTEM),
     *(LEDGER, CHURN, LEDGER, TRAINING, CHURN, CHURN, KEEPING, RESHAPED),
@@ -53,6 +54,7 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None) -> Case:
         KEEPING: system.draw_system_case,
         ELASTIC: system.draw_system_case,
         ROUNDS: system.draw_system_case,
+        RECIPE: system.draw_system_case,
     }
     return draw[kind_of(seed, kind)](seed, nodes=nodes)
 
@@ -67,6 +69,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
         KEEPING: partial(system.run_system_case, keeping=True),
         ELASTIC: partial(system.run_system_case, mode=Mode.ELASTIC),
         ROUNDS: partial(system.run_system_case, mode=Mode.ROUNDS),
+        RECIPE: recipe.run_recipe_case,
     }
     return run[kind_of(case.seed, kind)](case)
 

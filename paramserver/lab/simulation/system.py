@@ -82,7 +82,7 @@ class SystemLoad:
         elastic = mode is not Mode.FIXED
         self._steps = ElasticSteps if elastic else WholeSteps
         spec, workers = draw_members(source, spec, mode) if elastic else (spec, spec.ranks)
-        self.training = self._steps(seed, *draw_codecs(seed, spec))
+        self.training: Training = self._steps(seed, *draw_codecs(seed, spec))
         self.lease_ms = source.choice((600, 1200) if elastic else (2500, 5000))
         self.leader_options = LeaderOptions(window_blocks=source.choice((1, 2, 3, 16)))
         self._deaths = (draw_absences if elastic else draw_deaths)(source, workers, load_ms)
@@ -140,8 +140,7 @@ class SystemLoad:
         random.seed(f"{self._seed}/jitter")
         self.cluster = cluster
         cluster.counts.update(self.training.codecs.met(self.training.spec))
-        kind = SimulatedMember if self.training.spec.mode is Mode.ROUNDS else SimulatedWorker
-        self._workers = [kind(self, rank) for rank in range(self._count)]
+        self._workers = [self._new_worker(rank) for rank in range(self._count)]
         for worker in self._workers:
             cluster.scheduler.after((50 + worker.rank * 13) * MS, worker.start)
         if self._reshaped:
@@ -157,6 +156,9 @@ class SystemLoad:
             cluster.scheduler.at(at_ms * MS, partial(self._workers[rank].stand_still, for_ms))
         for at_ms, rank, away_ms in self._deaths:
             cluster.scheduler.at(at_ms * MS, partial(self.kill, self._workers[rank], away_ms))
+
+    def _new_worker(self, rank: int) -> SimulatedWorker:
+        return (SimulatedMember if self.training.spec.mode is Mode.ROUNDS else SimulatedWorker)(self, rank)
 
     def running(self, node: SimulatedNode) -> None:
         self._server(node.node).begin()

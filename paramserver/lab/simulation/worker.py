@@ -181,7 +181,7 @@ class SimulatedWorker:
         try:
             await engine.claim(self.rank)
             tensors = Tensors(training.layout)
-            await engine.pull(tensors, version=engine.step)
+            await engine.pull(tensors)
             course = system.course(described.model)
             self.model, self.step, self.training = described.model, engine.step, True
             reading = self._read(network, cluster, course, described)
@@ -194,7 +194,7 @@ class SimulatedWorker:
 
     def _read(
         self, network: Network, cluster: KnownCluster, course: Course, described: Description
-    ) -> asyncio.Task[None]:
+    ) -> asyncio.Task[None] | None:
         reader = Reader(
             course,
             self.name,

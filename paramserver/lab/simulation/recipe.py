@@ -1,0 +1,129 @@
+"""The whole system under faults while ranks train with parameter groups, clipping, tracked state and gathers.
+
+`recipe_worker.py` is the training script, and `recipe_reference.py` checks every update. This module draws the model
+and checks what involves several ranks or replicas: the results of gathers, and the replicas' copies of rank values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+
+from paramserver.consensus.core.interface import Entry, GroupId, NodeId
+from paramserver.consensus.runtime.interface import GroupListener, StateMachine
+from paramserver.consensus.simulation.case import Case
+from paramserver.consensus.simulation.cluster import Cluster
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.report import Report
+from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.lab.simulation.application import draw_codecs, values_digest
+from paramserver.lab.simulation.recipe_reference import Recipe
+from paramserver.lab.simulation.recipe_worker import RecipeWorker, Script
+from paramserver.lab.simulation.system import SystemLoad, run_load
+from paramserver.server.catalogue.state import Model
+from paramserver.server.shard.commands import UpdateBlock, decode
+from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.results import Result, Updated
+from paramserver.wire.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
+from paramserver.wire.spec import Mode, TensorSpec
+
+AMBUSH_PROBABILITY = 0.1
+
+
+class RecipeLoad(SystemLoad):
+    def __init__(self, *, seed: int, load_ms: int) -> None:
+        source = stream(seed, "recipe")
+        super().__init__(seed=seed, load_ms=load_ms, mode=source.choice((Mode.FIXED, Mode.FIXED, Mode.ELASTIC)))
+        optimizer = source.choice((sgd(0.1), momentum(0.05), adam(0.01), adamw(0.01), adagrad(0.1), rmsprop(0.01)))
+        tensors = (
+            TensorSpec("a", (37, 31)),
+            TensorSpec("b", (source.randrange(1, 900),), group=1),
+            TensorSpec("c", ()),
+            TensorSpec("d", (source.randrange(1, 2000),), group=1),
+            TensorSpec("mean", (7,), buffer=True),
+            TensorSpec("count", (), buffer=True),
+        )
+        groups = optimizer, optimizer.of(optimizer.numbers() | {"weight_decay": 0.1})
+        spec = replace(self.training.spec, tensors=tensors, optimizer=optimizer, param_groups=groups)
+        if spec.mode is Mode.FIXED:
+            self._count = max(spec.ranks, source.choice((1, 2, 2, 3)))
+        spec, codecs = draw_codecs(seed, replace(spec, ranks=self._count))
+        self.training = self._recipe = Recipe(seed, spec, codecs, clips=source.random() < 0.7)
+        self._script = Script(self._recipe, tracks=source.random() < 0.6, releasing=self._ambush)
+        self._random = source
+        self._visited = False
+        self._values: dict[tuple[GroupId, int], list[bytes]] = {}
+        """By group and log index: the digests of the rank values on the first replica that applied the entry."""
+
+    def _new_worker(self, rank: int) -> RecipeWorker:
+        return RecipeWorker(self, rank, self._script)
+
+    def _run_of(self, model: Model) -> Recipe:
+        return self._recipe
+
+    def begin(self, cluster: Cluster) -> None:
+        self._recipe.counts = cluster.counts
+        super().begin(cluster)
+
+    def decided(self, model: Model) -> None:
+        super().decided(model)
+        self._recipe.views[model.view.number] = model.view
+
+    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
+        machine, listener = super().machine(node, group)
+        if isinstance(machine, ShardMachine):
+            self._watch(node, machine)
+        return machine, listener
+
+    def _watch(self, node: NodeId, machine: ShardMachine) -> None:
+        apply, restore = machine.apply, machine.restore
+
+        def checked_apply(entry: Entry) -> Result:
+            result = apply(entry)
+            if isinstance(result, Updated) and isinstance(command := decode(entry.payload), UpdateBlock):
+                shard = machine.shards[result.model]
+                self._recipe.applied(command, shard.published[result.block - shard.info.create.first_block].weights)
+            digests = [values_digest(shard.values) for shard in machine.shards.values()]
+            if self._values.setdefault((machine.group, entry.index), digests) != digests:
+                raise Violated(f"node {node}, group {machine.group}: other rank values after entry {entry.index}")
+            return result
+
+        def counted_restore(chunks: Iterator[memoryview]) -> None:
+            restore(chunks)
+            for shard in machine.shards.values():
+                self.cluster.counts["snapshots restored with records"] += bool(shard.values.records)
+                self.cluster.counts["snapshots restored with gathers"] += bool(shard.values.gathered)
+
+        machine.apply, machine.restore = checked_apply, counted_restore  # type: ignore[method-assign]
+
+    def _ambush(self, worker: RecipeWorker) -> None:
+        """A rank is about to release a step. Sometimes kill one data group's leader before the release arrives, and
+        then the rank, after the other groups have applied the step."""
+        cluster, source = self.cluster, self._random
+        leader = cluster.leader_of(source.choice(cluster.groups[1:]).group)
+        if leader is None or source.random() > AMBUSH_PROBABILITY:
+            return
+        node = cluster.nodes[leader]
+
+        def strike() -> None:
+            if node.running and not self._healed:
+                node.kill("killed between sum and apply")
+                cluster.scheduler.after(source.randrange(20, 300) * MS, lambda: None if self._healed else node.start())
+
+        cluster.scheduler.after(0, strike)
+        if source.random() < 0.7:
+            cluster.scheduler.after(source.randrange(1, 20) * MS, partial(self.kill, worker, worker.draw_absence_ms()))
+
+    def stopped(self, node: NodeId) -> None:
+        server = self._servers.get(node)
+        if server is not None:
+            aggregators = (one for leader in server.shards.values() for one in leader._aggregators.values())
+            held = any(one and one.summed for each in aggregators for one in each._rounds)
+            self.cluster.counts["leaders killed between sum and apply"] += held
+        super().stopped(node)
+
+
+def run_recipe_case(case: Case) -> Report:
+    """The same case gives the same report, trace hash included."""
+    return run_load(case, RecipeLoad(seed=case.seed, load_ms=case.options.load_ms))

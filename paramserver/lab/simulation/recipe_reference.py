@@ -1,0 +1,183 @@
+"""The reference run for a model with parameter groups, in plain NumPy.
+
+A rank may compute another gradient after a restart, so the result is not a function of the seed. Workers therefore
+report each attempt at a step. When a block is first updated on any replica, the reference computes the same update from
+the attempts that belong to the update's view. It shares only the layout and the optimizers' `textbook` forms with the
+servers.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+
+import numpy as np
+
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.schedule import stream
+from paramserver.lab.simulation.reference import Array, Codecs, Training, rounded, tree_sum
+from paramserver.server.shard.commands import UpdateBlock
+from paramserver.wire.frames import NO_NORM, SKIPPED
+from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.wire.optimizers.adam import Adam
+from paramserver.wire.optimizers.interface import State
+from paramserver.wire.plan import Plan, decode_plan
+from paramserver.wire.protos import View
+from paramserver.wire.spec import ModelSpec
+
+
+@dataclass(slots=True)
+class Attempt:
+    """What a rank began to send for a step, under `lease_epoch` and any later one.
+
+    `values` holds the gradient and then the buffers; it is None if the rank skips the step. `absent` holds the
+    positions of the tensors without a value.
+    """
+
+    lease_epoch: int
+    values: Array | None
+    absent: frozenset[int]
+    submitted: bool = False
+
+
+class Recipe(Training):
+    def __init__(self, seed: int, spec: ModelSpec, codecs: Codecs, *, clips: bool) -> None:
+        super().__init__(seed, spec, codecs)
+        self.views: dict[int, View] = {}
+        self.attempts: defaultdict[tuple[int, int], list[Attempt]] = defaultdict(list)
+        """By rank and step, oldest first."""
+        self.norms: dict[int, float] = {}
+        """By step: the norm that a rank must report."""
+        self.counts: Counter[str] = Counter()
+        self._clips = clips
+        self._updates: defaultdict[int, dict[int, list[Attempt]]] = defaultdict(dict)
+        """By step and block: the attempts that were summed."""
+        self._parts: dict[tuple[int, int], tuple[int, State]] = {}
+        """By block and tensor: the number of updates, and the optimizer's state."""
+
+    def plan(self, step: int) -> Plan:
+        source = stream(self._seed, f"plan {step}")
+        groups = tuple(_varied(group, source) for group in self.spec.param_groups)
+        return Plan(groups, source.choice((1.0, 30.0, 1000.0)) if self._clips else None)
+
+    def at(self, version: int) -> Array:
+        if not self.known(version):
+            raise Violated(f"version {version} was seen before every block had it")
+        return self._weights[version]
+
+    def known(self, version: int) -> bool:
+        return not version or self.updated(version - 1) == self.layout.blocks
+
+    def updated(self, step: int) -> int:
+        """How many blocks have had the step on some replica."""
+        return len(self._updates[step])
+
+    def seen(self, rank: int, version: int) -> Array:
+        """Codecs never round buffers."""
+        trained = self.layout.trained_elements
+        return np.concatenate((super().seen(rank, version)[:trained], self.at(version)[trained:]))
+
+    def applied(self, command: UpdateBlock, weights: Array | None) -> None:
+        """Check an update that a replica has applied, and the weights that it produced."""
+        step, block, grouped = command.step, command.block, command.grouped
+        what, plan = f"block {block}, step {step}", self.plan(step)
+        if grouped is None or decode_plan(grouped.plan, self.spec) != plan:
+            raise Violated(f"{what} was applied with another plan than the step's (S14 one-plan)")
+        if block not in self._updates[step]:
+            self._update(step, block, self._summed(step, self.views[command.view]), plan)
+        if self._clips and grouped.norm != self.norms[step]:
+            raise Violated(f"{what} has the norm {grouped.norm}, the step has {self.norms[step]} (S16 one-norm)")
+        if weights is None or weights.tobytes() != self._weights[step + 1][self.layout.block_slice(block)].tobytes():
+            raise Violated(f"{what}: the weights differ from the reference run's")
+
+    def _summed(self, step: int, view: View) -> dict[int, Attempt]:
+        """By rank: the last attempt that began under the view's lease or an earlier one."""
+        found = {}
+        for rank, epoch in enumerate(view.lease_epochs):
+            if epoch:
+                attempts = [one for one in self.attempts[rank, step] if one.lease_epoch <= epoch]
+                if not attempts or not attempts[-1].submitted:
+                    raise Violated(f"step {step} was applied before rank {rank} submitted it (S15 held-sums)")
+                found[rank] = attempts[-1]
+        return found
+
+    def _update(self, step: int, block: int, attempts: dict[int, Attempt], plan: Plan) -> None:
+        layout, updates = self.layout, self._updates[step]
+        if not updates:
+            self._weights.append(self.at(step).copy())
+            self.norms[step] = self._norm(attempts) if self._clips else NO_NORM
+        elif len(first := next(iter(updates.values()))) != len(attempts):
+            self.counts["blocks with other ranks than the step's first"] += 1
+        elif any(one is not other for one, other in zip(first, attempts.values(), strict=True)):
+            self.counts["blocks with other gradients than the step's first"] += 1
+        updates[block] = list(attempts.values())
+        if layout.holds_buffers(block):
+            lowest = attempts[min(attempts)]
+            for position in layout.tensors_in(block):
+                if lowest.values is not None and position not in lowest.absent:
+                    place = self._place(block, position)
+                    self._weights[step + 1][place] = lowest.values[place]
+                    self.counts["buffers replaced"] += 1
+        elif _skips(attempts) or (self._clips and self.norms[step] == SKIPPED):
+            self.counts["blocks skipped"] += 1
+            if not self._clips:
+                self.norms[step] = SKIPPED
+        else:
+            self._train(step, block, attempts, plan)
+
+    def _train(self, step: int, block: int, attempts: dict[int, Attempt], plan: Plan) -> None:
+        total, weights = rounded(self.spec.log_codec, self._total(attempts)), self._weights[step + 1]
+        factor = max(1.0, (self.norms[step] + 1e-6) / plan.max_grad_norm) if plan.max_grad_norm else 1.0
+        self.counts["blocks clipped" if factor > 1 else "blocks not clipped"] += 1
+        for position in self.layout.tensors_in(block):
+            if all(position in one.absent for one in attempts.values()):
+                self.counts["tensors without a gradient"] += 1
+                continue
+            place, group = self._place(block, position), plan.groups[self.spec.tensors[position].group]
+            count, state = self._parts.get((block, position), (0, group.first_state(place.stop - place.start)))
+            if isinstance(group, Adam):  # as in PyTorch, the powers are those of the current betas
+                state = state[0], (_power(group.beta1, count), _power(group.beta2, count))
+            mean = total[place] / np.float32(len(attempts) * factor)
+            weights[place], state = group.textbook(weights[place], mean, state, group.learning_rate)
+            self._parts[block, position] = count + 1, state
+
+    def _place(self, block: int, position: int) -> slice:
+        one, other = self.layout.block_slice(block), self.layout.tensor_slice(position)
+        return slice(max(one.start, other.start), min(one.stop, other.stop))
+
+    def _total(self, attempts: dict[int, Attempt]) -> Array:
+        """The sum before the log's codec rounds it."""
+        push = self.codecs.push
+        total = tree_sum([rounded(push[rank], one.values) for rank, one in attempts.items() if one.values is not None])
+        if total is None:
+            raise ValueError("a skipped step has no sum")
+        return total
+
+    def _norm(self, attempts: dict[int, Attempt]) -> float:
+        """Squares in float32, sums without rounding. The servers add in float32 only in blocks above 4 KiB."""
+        if _skips(attempts):
+            return SKIPPED
+        squares = np.square(self._total(attempts))
+        sums = (math.fsum(squares[self.layout.block_slice(one)].tolist()) for one in range(self.layout.trained_blocks))
+        norms = [math.sqrt(one) / len(attempts) for one in sums]
+        return math.sqrt(math.fsum(norm * norm for norm in norms))
+
+
+def _skips(attempts: dict[int, Attempt]) -> bool:
+    return any(one.values is None for one in attempts.values())
+
+
+def _varied(group: OptimizerSpec, source: random.Random) -> OptimizerSpec:
+    """Every hyperparameter that is a number, scaled by a factor of its own."""
+    numbers = group.numbers().items()
+    return group.of({name: one if isinstance(one, bool) else one * source.uniform(0.5, 1) for name, one in numbers})
+
+
+def _power(base: float, exponent: int) -> float:
+    """The product of base ** (2 ** n) over the exponent's bits, from the lowest."""
+    squares = [base]
+    while len(squares) < exponent.bit_length():
+        squares.append(squares[-1] * squares[-1])
+    return math.prod((square for bit, square in enumerate(squares) if exponent >> bit & 1), start=1.0)

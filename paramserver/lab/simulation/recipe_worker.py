@@ -1,0 +1,228 @@
+"""A simulated training script that drives the real `Engine` as the PyTorch adapter does.
+
+Per step it stores its state, may send a gradient early and withdraw it, gathers, submits, and gathers again. Each
+attempt at a step has another gradient. Besides the simulator's faults, the worker is killed at the points of a step
+where a restart is hardest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.lab.simulation.course import Course
+from paramserver.lab.simulation.recipe_reference import Attempt, Recipe
+from paramserver.lab.simulation.reference import Array
+from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S, SimulatedWorker
+from paramserver.server.shard.rank_values import GATHER_STEPS_KEPT
+from paramserver.wire.frames import PushKind
+from paramserver.wire.plan import Plan
+from paramserver.wire.records import Record
+from paramserver.wire.spec import Mode
+from paramserver.worker.errors import Gone, ParameterServerError
+from paramserver.worker.push.control import StepControl
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.tensors import Tensors
+from paramserver.worker.transport.retry import Budget
+
+if TYPE_CHECKING:
+    from paramserver.lab.simulation.system import SystemLoad
+
+KEY = "tracked"
+
+
+@dataclass(slots=True)
+class Script:
+    """What the ranks of a run share, and what the checks remember across their restarts."""
+
+    recipe: Recipe
+    tracks: bool
+    releasing: Callable[[RecipeWorker], None]
+    """Called when a rank has decided to release a step."""
+    stored: dict[int, int] = field(default_factory=dict)
+    """By rank: the highest step whose record was acknowledged."""
+    resumed: set[tuple[int, int]] = field(default_factory=set)
+    """The ranks that were restarted, each with the step at which it resumed."""
+    disputed: set[int] = field(default_factory=set)
+    """The steps for which a rank has sent a wrong plan."""
+    offered: defaultdict[tuple[int, str], set[tuple[int, bytes]]] = field(default_factory=lambda: defaultdict(set))
+    gathered: dict[tuple[int, str], dict[int, bytes]] = field(default_factory=dict)
+    """By position and key: the ranks' values, and the first result that a rank received."""
+
+
+class RecipeWorker(SimulatedWorker):
+    def __init__(self, system: SystemLoad, rank: int, script: Script) -> None:
+        super().__init__(system, rank)
+        self._script = script
+        self._recipe = script.recipe
+        self._counts = system.cluster.counts
+        self._fixed = script.recipe.spec.mode is Mode.FIXED
+
+    def _read(self, *_: object) -> None:
+        """`Reader` does not support buffers, and the other kinds of run check reads."""
+
+    async def _train(self, engine: Engine, tensors: Tensors, course: Course) -> None:
+        self._script.resumed.add((self.rank, engine.step))
+        if self._script.tracks and await self._must_replay(engine):
+            try:
+                await engine.pull(tensors, version=engine.step - 1)
+            except Gone:
+                if self._fixed:
+                    raise
+            else:
+                engine.step -= 1
+                self._counts["steps replayed"] += 1
+        while True:
+            step = engine.step
+            if tensors.flat.tobytes() != self._recipe.seen(self.rank, step).tobytes():
+                raise Violated(f"{self.name} begins step {step} with weights that are not version {step}")
+            if self._script.tracks:
+                await engine.values.put(engine.lease, Record(KEY, self.rank, step, self._state(step)))
+                self._script.stored[self.rank] = max(step, self._script.stored.get(self.rank, 0))
+            while course.goal is not None and step >= course.goal:
+                await asyncio.sleep(REST_S)
+                engine.check()
+            try:
+                await self._step(engine, tensors, step)
+            except ParameterServerError as error:
+                if "the ranks disagree" not in str(error) or not self._script.disputed & {step, step + 1}:
+                    raise
+                self._counts["plans rejected"] += 1
+                self._system.cluster.scheduler.after(0, self._restart)
+                await asyncio.sleep(STEP_TIMEOUT_S)
+            self.step = engine.step
+            course.step_done(self.rank, self.step)
+            if self.step == step + 1 and engine.norm != self._recipe.norms[step] and not self._passed(engine, step):
+                raise Violated(f"{self.name}: step {step} has the norm {self._recipe.norms[step]}, not {engine.norm}")
+            await self._maybe_die(0.02, within_ms=0)
+            await self._gather(engine, self.step, step)
+
+    def _passed(self, engine: Engine, step: int) -> bool:
+        """Whether the step was completed while this rank was not in the view."""
+        return not self._fixed and engine.lease.step > step
+
+    # --- tracked state (S17 tracked-state)
+
+    def _state(self, step: int) -> bytes:
+        return f"rank {self.rank} begins step {step}".encode()
+
+    async def _must_replay(self, engine: Engine) -> bool:
+        step, stored = engine.step, self._script.stored.get(self.rank, -1)
+        record, _ = await engine.values.get(step, KEY, self.rank)
+        found = -1 if record is None else record.step
+        if record is not None and record.value != self._state(found):
+            raise Violated(f"{self.name}: the record of step {found} holds {record.value!r} (S17 tracked-state)")
+        if not max(stored, step - 1 if self._fixed else -1) <= found <= step:
+            raise Violated(f"{self.name} stored step {stored}, resumes at {step} and finds {found} (S17 tracked-state)")
+        self._counts["records restored"] += found == step
+        return 0 <= found == step - 1
+
+    # --- the step
+
+    async def _step(self, engine: Engine, tensors: Tensors, step: int) -> None:
+        source, layout, plan = self._random, engine.layout, self._recipe.plan(step)
+        if self._fixed and self.rank and source.random() < 0.01:
+            self._script.disputed.add(step)
+            plan = replace(plan, groups=self._recipe.plan(step + 1).groups)
+        weights, tensors.flat = tensors.flat, np.full_like(tensors.flat, np.nan)
+        attempt = partial(self._attempt, engine, step, weights)
+        early = source.random() < 0.5 and engine.can_hold
+        if early:
+            sent = attempt(skips=False)
+            control = self._begin(engine, tensors, step, plan, sent, source.randrange(layout.trained_blocks + 1))
+            if not self._fixed and self._system.course(self.model).goal is None and source.random() < 0.15:
+                self.stand_still(1500)  # longer than the lease
+        await asyncio.sleep(source.randrange(40) / 1000)
+        await self._gather(engine, step, step)
+        if early and source.random() < (0.5 if self._recipe.updated(step) else 0.15):
+            await engine.withdraw()
+            self._counts["steps withdrawn"] += 1
+            self._counts["steps withdrawn that other ranks had made"] += bool(self._recipe.updated(step))
+            early = False
+        if not early:
+            sent = attempt(skips=source.random() < 0.06)
+            control = self._begin(engine, tensors, step, plan, sent, None)
+        self._counts["steps submitted after a hold"] += early
+        sent.submitted = True
+        control.submit(sent.absent, None if sent.values is None else sent.values[layout.trained_elements :])
+        engine.hand_over(range(layout.blocks))
+        dying = asyncio.create_task(self._maybe_die(0.04, within_ms=20))
+        await engine.wait(Budget(STEP_TIMEOUT_S, f"step {step}", asyncio.get_running_loop().time))
+        await dying
+
+    def _attempt(self, engine: Engine, step: int, weights: Array, *, skips: bool) -> Attempt:
+        """Compute a gradient and buffers that differ from those of every earlier attempt."""
+        layout, earlier = engine.layout, self._recipe.attempts[self.rank, step]
+        values = self._recipe.gradient(self.rank, step, weights) * np.float32(1 + len(earlier) / 8)
+        absent = frozenset(at for at in range(len(layout.spec.tensors)) if self._random.random() < 0.25)
+        for position in absent:
+            values[layout.tensor_slice(position)] = 0
+        earlier.append(Attempt(engine.lease.lease_epoch, None if skips else values, absent))
+        return earlier[-1]
+
+    def _begin(
+        self, engine: Engine, tensors: Tensors, step: int, plan: Plan, sent: Attempt, early: int | None
+    ) -> StepControl:
+        """`early`: how many blocks are sent with a hold; None for a step that is submitted at once."""
+        layout = engine.layout
+        control = StepControl(layout, plan, hold=early is not None)
+        control.leave_out(sent.absent)
+        empty = [block for block in range(layout.blocks) if sent.absent.issuperset(layout.tensors_in(block))]
+        kind = PushKind.SKIP if sent.values is None else PushKind.GRADIENT
+        engine.begin(step, kind, sent.values, tensors, empty, None if early is None else set(range(early)), control)
+        changed = control.changed
+
+        def releasing() -> None:
+            self._script.releasing(self)
+            changed()
+
+        control.changed = releasing
+        return control
+
+    # --- gathers (S18 gathers-are-final)
+
+    async def _gather(self, engine: Engine, position: int, step: int) -> None:
+        """Gather for `step`, before it is submitted or after it is done, if the script does so there."""
+        script, name = self._script, (position, f"{step}/0/")
+        if stream(self._system.cluster.seed, f"gather {step} {position > step}").random() < 0.5:
+            return
+        value = f"life {self.life}".encode()
+        script.offered[name].add((self.rank, value))
+        result = await engine.values.gather(engine.lease, *name, value)
+        what = f"{self.name}: the gather for step {step} at position {position} gave {result}"
+        if not script.offered[name].issuperset(result.items()):
+            raise Violated(f"{what}, which the ranks did not send (S18 gathers-are-final)")
+        expired = not self._fixed and self._recipe.updated(position + GATHER_STEPS_KEPT)
+        if script.gathered.setdefault(name, result) != result and not expired:
+            raise Violated(f"{what}, and earlier {script.gathered[name]} (S18 gathers-are-final)")
+        self._counts["gathers"] += 1
+        self._counts["gathers repeated after a restart"] += result.get(self.rank, value) != value
+        for rank in set(range(self._recipe.spec.ranks)) - set(result) if self._fixed else ():
+            if script.tracks or position == step or (rank, position) not in script.resumed:
+                raise Violated(f"{what}, but rank {rank} did not restart past it (S18 gathers-are-final)")
+            self._counts["gathers that a rank restarted past"] += 1
+
+    # --- restarts
+
+    def draw_absence_ms(self) -> int:
+        """In elastic training the longer absence outlasts the lease."""
+        return self._random.choice((10, 100 if self._fixed else 1500))
+
+    async def _maybe_die(self, probability: float, *, within_ms: int) -> None:
+        if self._random.random() < probability:
+            kill = partial(self._system.kill, self, self.draw_absence_ms())
+            self._system.cluster.scheduler.after(self._random.randrange(within_ms * MS + 1), kill)
+            await asyncio.sleep(0.001)
+
+    def _restart(self) -> None:
+        """Exit with an error and be started again, which also happens after the faults have ended."""
+        self.die()
+        self.start()

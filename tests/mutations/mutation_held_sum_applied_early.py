@@ -1,0 +1,24 @@
+"""A leader holds only the sums of steps that are clipped, whatever the ranks ask for."""
+
+from dataclasses import replace
+
+import pytest
+
+from paramserver.server.shard.aggregation import GradientAggregator
+from paramserver.server.shard.streams import PushStream
+from paramserver.wire.frames import PushFrame
+
+NAME = "held_sum_applied_early"
+HAZARD = "34: a held sum is applied before its release (S15)"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_recipe.py::test_a_held_step_is_applied_only_after_it_is_submitted",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    take = GradientAggregator._take
+
+    def without_hold(self: GradientAggregator, stream: PushStream, frame: PushFrame, index: int, wants: bool) -> None:
+        take(self, stream, replace(frame, hold=False), index, wants)
+
+    monkeypatch.setattr(GradientAggregator, "_take", without_hold)

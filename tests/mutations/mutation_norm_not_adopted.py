@@ -1,0 +1,24 @@
+"""A rank ignores the norm of a block that was already updated, and combines the sums that it can still see."""
+
+import pytest
+
+from paramserver.wire.norms import combined
+from paramserver.worker.push.control import ANY_VIEW, StepControl
+
+NAME = "norm_not_adopted"
+HAZARD = "37: two data groups clip one step by different norms (S16)"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_recipe.py::test_a_step_has_one_norm_when_its_contributions_change",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    decide = StepControl._decide
+
+    def own_norm(self: StepControl) -> None:
+        if not (self._submitted and self._clips and self._applied and self.norm >= 0):
+            decide(self)
+        elif self._sums and self.release is None:
+            self._release(ANY_VIEW, combined(self._sums.values()))
+
+    monkeypatch.setattr(StepControl, "_decide", own_norm)

@@ -1,0 +1,16 @@
+"""A restarted rank is given its record of the step before the one that it asks for."""
+
+import pytest
+
+from paramserver.server.shard.rank_values import RankValues
+
+NAME = "tracked_state_one_step_off"
+HAZARD = "37: the weights are of one step and the tracked state is of another (S17)"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_recipe.py::test_a_restarted_rank_resumes_from_the_record_of_its_step",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    newest = RankValues.newest
+    monkeypatch.setattr(RankValues, "newest", lambda self, step: newest(self, step - 1))

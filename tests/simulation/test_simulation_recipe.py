@@ -1,0 +1,79 @@
+"""Training with parameter groups, clipping, held steps, tracked state and gathers, on simulated clusters under faults.
+
+Every run checks S14 to S18 and compares each update with a NumPy reference. Each test also asserts that its seed
+reaches the case that it is named for. If a change to the product moves a seed away from its case, choose another seed
+whose report counts that case.
+"""
+
+from collections import Counter
+
+import pytest
+
+from paramserver.lab.simulation.campaign import RECIPE, run_one
+
+OTHER_GRADIENTS = "blocks with other gradients than the step's first"
+OTHER_RANKS = "blocks with other ranks than the step's first"
+LEADER_KILLED = "leaders killed between sum and apply"
+RESTARTED_PAST = "gathers that a rank restarted past"
+WITHDRAWN_LATE = "steps withdrawn that other ranks had made"
+
+
+def run(seeds: int | range, *cases: str) -> None:
+    counts: Counter[str] = Counter()
+    for seed in [seeds] if isinstance(seeds, int) else seeds:
+        report = run_one(seed, kind=RECIPE)
+        report.raise_if_failed()
+        counts.update(report.counts)
+    assert [case for case in cases if not counts[case]] == []
+
+
+def test_ranks_that_disagree_on_the_plan_apply_nothing() -> None:
+    run(18, "plans rejected", "buffers replaced")
+
+
+def test_a_held_step_is_applied_only_after_it_is_submitted() -> None:
+    run(10, "steps submitted after a hold", "steps withdrawn")
+
+
+def test_a_leader_killed_between_sum_and_apply_loses_nothing() -> None:
+    run(22, LEADER_KILLED)
+
+
+@pytest.mark.parametrize(("seed", "case"), [(9, OTHER_GRADIENTS), (91, OTHER_RANKS)], ids=["restart", "elastic"])
+def test_a_step_has_one_norm_when_its_contributions_change(seed: int, case: str) -> None:
+    run(seed, case, "blocks clipped")
+
+
+def test_a_restarted_rank_resumes_from_the_record_of_its_step() -> None:
+    run(30, "records restored", "steps replayed", "blocks skipped", "tensors without a gradient")
+
+
+def test_a_gather_is_the_same_for_a_rank_that_repeats_it() -> None:
+    run(4, "gathers repeated after a restart")
+
+
+def test_rank_values_survive_snapshots() -> None:
+    run(5, "snapshots restored with records", "snapshots restored with gathers")
+
+
+def test_a_rank_that_restarts_past_one_gather_into_the_next_blocks_neither() -> None:
+    run(6, RESTARTED_PAST)
+
+
+def test_a_rank_that_restarts_in_a_step_that_was_applied_in_part_finishes_it() -> None:
+    run(7, OTHER_GRADIENTS, "steps withdrawn")
+
+
+@pytest.mark.parametrize("seed", [72, 85])
+def test_an_elastic_rank_that_was_left_behind_can_withdraw_and_gather(seed: int) -> None:
+    run(seed, "rank stood still", "steps withdrawn", "gathers")
+
+
+def test_the_same_seed_gives_the_same_run() -> None:
+    assert run_one(10, kind=RECIPE).trace_hash == run_one(10, kind=RECIPE).trace_hash
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_many_seeds() -> None:
+    run(range(40, 120), OTHER_GRADIENTS, OTHER_RANKS, LEADER_KILLED, RESTARTED_PAST, WITHDRAWN_LATE, "steps replayed")
