@@ -176,13 +176,13 @@ def test_pages_and_examples_share_a_cluster() -> None:
     for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*.py")):
         text = path.read_text(encoding="utf-8")
         names = re.findall(r"client\.model\(\s*\"([\w-]+)\"", text)
-        names += re.findall(r"named_parameters\(\), name=\"([\w-]+)\"", text)
+        names += re.findall(r"(?:named_parameters\(\)|net), name=\"([\w-]+)\"", text)
         names += re.findall(r"jax\.optimizer\(client, \"([\w-]+)\"", text)
         for name in names:
             users.setdefault(name, set()).add(path.name)
     assert len(users) >= 6
     shared = {name: pages for name, pages in users.items() if len(pages) > 1}
-    assert shared == {"pytorch": {"README.md", "pytorch.md"}}, "the same script is shown on both"
+    assert shared == {}
 
 
 def listed_rounds(cluster: Cluster) -> str:

@@ -137,13 +137,13 @@ def test_pins_are_renewed_while_a_file_is_written(resting: tuple[Cluster, params
     cluster, client = resting
     write = files.write
 
-    def slowly(*arguments: Any) -> Any:
+    def slowly(*arguments: Any, **options: Any) -> Any:
         with patch.object(client._catalogue, "renew", wraps=client._catalogue.renew) as renew:
             cluster.wait_for(
                 lambda: any(one.kwargs.get("pin") and one.args[0] == second for one in renew.call_args_list),
                 "a renewal of the second pin",
             )
-        return write(*arguments)
+        return write(*arguments, **options)
 
     with Cut(client) as cut, patch.object(files, "write", slowly):
         first, second = cut.trained
