@@ -77,6 +77,7 @@ class RecipeWorker(SimulatedWorker):
             except Gone:
                 if self._fixed:
                     raise
+                await engine.pull(tensors)  # the failed pull may have overwritten some blocks
             else:
                 engine.step -= 1
                 self._counts["steps replayed"] += 1
