@@ -579,9 +579,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Reject or report a first step after a restart that would not continue the run."""
         model = self.model
         if self._tracker is not None:
-            if any(
-                one is not self and (one._thread, one.model.rank) == (self._thread, model.rank) for one in list(_open)
-            ):
+            others = (one for one in list(_open) if one is not self and not one.model._closed)
+            if any((one._thread, one.model.rank) == (self._thread, model.rank) for one in others):
                 raise FailedPrecondition(
                     "track() cannot resume a loop with several DistributedOptimizers",
                     "put all parameters into one optimizer with several groups, or close the other optimizer",
