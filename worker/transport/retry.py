@@ -10,12 +10,17 @@ Must not know: what is being retried.
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
+
+JITTER = random.Random()
+"""Not the global generator: a retry must not change the random numbers that a training script draws."""
+os.register_at_fork(after_in_child=JITTER.seed)
 
 TIMEOUT_S = 30.0
 """Default budget of a call."""
@@ -132,7 +137,7 @@ class Backoff:
     def __init__(
         self,
         options: BackoffOptions | None = None,
-        draw: Callable[[], float] = random.random,
+        draw: Callable[[], float] = JITTER.random,
         budget: RetryBudget | None = None,
     ) -> None:
         """`draw` gives numbers in [0, 1). `budget`: what the client's attempts share."""

@@ -47,6 +47,7 @@ from paramserver.server.shard.results import Updated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.checksum import digest
 from paramserver.wire.spec import Mode
+from paramserver.worker.transport.retry import JITTER
 
 STEPS_AFTER = 4
 COUNTED = (
@@ -137,7 +138,7 @@ class SystemLoad:
 
     def begin(self, cluster: Cluster) -> None:
         # Back-offs draw from the module's own source.
-        random.seed(f"{self._seed}/jitter")
+        JITTER.seed(f"{self._seed}/jitter")
         self.cluster = cluster
         cluster.counts.update(self.training.codecs.met(self.training.spec))
         self._workers = [self._new_worker(rank) for rank in range(self._count)]
