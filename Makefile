@@ -11,6 +11,7 @@ JAX_STAMP := .venv-jax/.installed
 GPU_STAMP := .venv-gpu/.installed
 TORCH_STAMP := .venv-torch/.installed
 LLM_STAMP := .venv-llm/.installed
+DOCS_STAMP := .venv-docs/.installed
 ARGS ?=
 # Tests, demo and benchmarks start hundreds of processes of the same sources: where the environment forbids bytecode,
 # each would compile two hundred files again, which is two fifths of what a server's start costs.
@@ -94,6 +95,17 @@ $(LLM_STAMP): tools/llm-requirements.txt
 .PHONY: test-llm
 test-llm: $(LLM_STAMP) ## Published weights in Hugging Face's Transformers and in vLLM (in .venv-llm; two minutes)
 	@tools/test_llm.sh $(ARGS)
+
+.PHONY: test-deploy
+test-deploy: $(STAMP) ## The Helm chart, the alerts and the Slurm script, with the real helm, promtool and Slurm
+	@tools/test_deploy.sh $(ARGS)
+
+$(DOCS_STAMP): tools/docs-requirements.txt
+	@tools/venv.sh $(PYTHON) .venv-docs tools/docs-requirements.txt -r tools/docs-requirements.txt -e .
+
+.PHONY: docs
+docs: $(DOCS_STAMP) ## Build the manual into site/, in strict mode (in .venv-docs)
+	@tools/docs.sh $(ARGS)
 
 $(GPU_STAMP): tools/gpu-requirements.txt
 	@tools/venv.sh $(PYTHON) .venv-gpu tools/gpu-requirements.txt -r tools/gpu-requirements.txt -e .
