@@ -28,65 +28,66 @@ if TYPE_CHECKING:
     from paramserver.worker.reference.train import TrainResult
 
 DESCRIPTION = """\
-Train a small network as one rank of a synchronous run, on scikit-learn's handwritten digits or on MNIST-style files: a
-step waits for every rank. Kill it and start it with the same flags: it takes its rank back and goes on where the model
-is."""
+Train a small image classifier as one rank of a synchronous data-parallel run. Each step waits for every rank. If the
+worker is killed, start it with the same flags: it takes its rank back and resumes at the model's current step."""
 EPILOG = """\
 example, in two terminals (R = 0, 1):
   paramserver worker --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 --rank R --ranks 2 --steps 400
 
-workers that come and go, as many as you like:
+elastic training, with up to 64 workers:
   paramserver worker --servers ... --elastic --model-name free
 
-another model, on a folder with train-images-idx3-ubyte and the three files that belong to it, with .gz or without:
+a CNN on your own data (IDX files such as MNIST's, CSV, .npz, or one directory of images per class):
   paramserver worker --servers ... --model cnn --data mnist --model-name mnist --augment rotate:10,crop:2
 
-The last line of standard output holds the accuracy and the digest of the weights; with --json it is one object.
-docs/models.md tells of models, data and precision.
+The last line of standard output has the accuracy and the digest of the weights.
+See docs/models.md for networks, data formats and precision.
 """
 FLAGS = (
     flags.SERVERS,
-    Flag("--rank", "this worker's place in the run, from 0, or PARAMSERVER_RANK", flags.integer(0, 63), 0, "R",
+    Flag("--rank", "this worker's rank, from 0; or set PARAMSERVER_RANK", flags.integer(0, 63), 0, "R",
          environment="PARAMSERVER_RANK"),
-    Flag("--ranks", "workers in the run", flags.integer(1, 64), 1, "N", environment="PARAMSERVER_RANKS"),
-    Flag("--elastic", "workers come and go: a step waits for those that are there. Without --rank a worker takes a "
-         "free one; --ranks is how many there can be at once, 64 if not given"),
-    Flag("--min-workers", "with --elastic: no step is made with fewer", flags.integer(1, 64), 1, "N"),
-    Flag("--steps", "train until the model has made so many steps", flags.integer(1, 10**9), 400, "N"),
-    Flag("--pace-ms", "wait so long before each step, as if the network were larger", flags.number(0, 60_000), 0.0,
-         "MS"),
+    Flag("--ranks", "number of workers (world size)", flags.integer(1, 64), 1, "N", environment="PARAMSERVER_RANKS"),
+    Flag("--elastic", "elastic training: a step waits only for the live workers. Without --rank, the worker takes a "
+         "free rank; --ranks is the maximum number of workers, 64 by default"),
+    Flag("--min-workers", "with --elastic: minimum number of workers per step", flags.integer(1, 64), 1, "N"),
+    Flag("--steps", "train until the model reaches this step", flags.integer(1, 10**9), 400, "N"),
+    Flag("--pace-ms", "delay before each step, to simulate a larger network", flags.number(0, 60_000), 0.0, "MS"),
     Flag("--model", "the network: mlp or cnn", flags.choice("mlp", "cnn"), "mlp", "NAME"),
-    Flag("--data", "digits, or a folder of IDX files such as MNIST", flags.path, "digits", "digits|DIR"),
-    Flag("--classes", "classes of the data; labels go from 0 to one less", flags.integer(2, 256), 10, "N"),
-    Flag("--bad-rows", "rows of the data that cannot be right: refuse to start, or skip them and say which",
-         flags.choice("refuse", "skip"), "refuse", "NAME"),
-    Flag("--augment", "none, or some of flip, rotate, crop, contrast, brightness, noise with an amount each",
+    Flag("--data", "digits (from scikit-learn), a .csv or .npz file, or a directory with IDX, CSV or .npz files or "
+         "with one subdirectory of images per class", flags.path, "digits", "digits|PATH"),
+    Flag("--classes", "number of classes, for labels 0 to N-1; class names and image directories are counted "
+         "automatically", flags.integer(2, 256), 10, "N"),
+    Flag("--bad-rows", "what to do with invalid rows: refuse to start, or skip and report them",
+         flags.choice("refuse", "skip"), "refuse", "refuse|skip"),
+    Flag("--augment", "none, or any of flip, rotate, crop, contrast, brightness and noise, each with an amount",
          flags.text_value, "crop:1", "NAME:AMOUNT,..."),
-    Flag("--precision", "fp32, or mixed: gradients are computed in fp16 and scaled; part of the model",
+    Flag("--precision", "fp32, or mixed (fp16 with loss scaling); fixed when the model is created",
          flags.choice("fp32", "mixed"), "fp32", "NAME"),
-    Flag("--evaluate-every", "steps between evaluations on held-out images [once a data epoch, at least 25]",
+    Flag("--evaluate-every", "steps between evaluations on held-out images [once per epoch, at least 25]",
          flags.integer(1, 10**9), metavar="N"),
-    Flag("--model-name", "the model to create or go on with", flags.name_value, "digits", "NAME"),
-    Flag("--batch", "images a rank and step", flags.integer(1, 65536), 64, "N"),
-    Flag("--seed", "of weights, batches and augmentation", flags.integer(0, 2**63 - 1), 1, "N"),
-    Flag("--optimizer", "how servers change the weights, with a learning rate if wanted: adam, momentum, sgd:0.1",
+    Flag("--model-name", "the model to create or resume", flags.name_value, "digits", "NAME"),
+    Flag("--batch", "batch size per rank", flags.integer(1, 65536), 64, "N"),
+    Flag("--seed", "random seed for weights, batches and augmentation", flags.integer(0, 2**63 - 1), 1, "N"),
+    Flag("--optimizer", "the optimizer that the servers run, with an optional learning rate: adam, momentum, sgd:0.1",
          flags.text_value, "adam", "NAME[:RATE]"),
-    Flag("--codec", "how gradients travel: fp32, bf16 or fp16; over thin links int8 or topk",
+    Flag("--codec", "gradient encoding: fp32, bf16 or fp16; int8 or topk compress further for low-bandwidth links",
          flags.choice(*flags.GRADIENT_CODECS), "fp32", "NAME"),
-    Flag("--weights-codec", "how weights come back; the same for all ranks, as they compute with them",
+    Flag("--weights-codec", "encoding of the weights that workers receive; must be the same for all ranks",
          flags.choice(*flags.CODECS), "fp32", "NAME"),
-    Flag("--log-codec", "how the sum over all ranks is logged and replicated; part of the model",
+    Flag("--log-codec", "encoding of the summed gradient in the replicated log; fixed when the model is created",
          flags.choice(*flags.CODECS), "fp32", "NAME"),
-    Flag("--transport", "how gradients and weights travel: on connections of their own where the way is open (auto), "
-         "or always over gRPC [auto]", flags.choice("auto", "grpc"), metavar="NAME"),
-    Flag("--device", "where gradients are computed", flags.choice("auto", "numpy", "cupy"), "auto", "NAME"),
-    Flag("--session", "where this rank's session is kept [by cluster, model and rank in the state folder]",
+    Flag("--transport", "auto sends tensors over separate data connections where possible; grpc always uses gRPC "
+         "[auto]", flags.choice("auto", "grpc"), metavar="NAME"),
+    Flag("--device", "where to compute gradients: auto, numpy or cupy", flags.choice("auto", "numpy", "cupy"), "auto",
+         "NAME"),
+    Flag("--session", "this rank's session file [in the state directory, by cluster, model and rank]",
          flags.path, metavar="FILE"),
-    Flag("--record", "append what happens to this file, as JSON lines", flags.path, metavar="FILE"),
-    Flag("--timeout", "seconds to look for servers at the start", flags.number(0.1, 86_400), 30.0, "SECONDS"),
-    Flag("--patience", "seconds to wait on when nothing goes on", flags.number(0.1, 86_400), 3600.0, "SECONDS"),
-    Flag("--json", "the last line of standard output is one JSON object; the rest goes to standard error"),
-    Flag("--plain", "plain lines even on a terminal"),
+    Flag("--record", "append events to this file as JSON lines", flags.path, metavar="FILE"),
+    Flag("--timeout", "how long to wait for the servers at startup", flags.number(0.1, 86_400), 30.0, "SECONDS"),
+    Flag("--patience", "how long to wait when training stalls", flags.number(0.1, 86_400), 3600.0, "SECONDS"),
+    Flag("--json", "print the result as one JSON object, and everything else to standard error"),
+    Flag("--plain", "print plain lines, even on a terminal"),
 )  # fmt: skip
 RATE_STEPS = 50
 """Steps over which steps/s is shown."""
@@ -214,7 +215,7 @@ def evaluation_lines(evaluation: Evaluation) -> list[str]:
         (str(one.label), _share(one.precision), _share(one.recall), str(one.images), str(one.taken))
         for one in evaluation.classes
     ]
-    lines = listing(("class", "precision", "recall", "images", "taken for it"), rows)
+    lines = listing(("class", "precision", "recall", "images", "predicted"), rows)
     return [f"held-out images: loss {evaluation.loss:.4f}  accuracy {evaluation.accuracy:.2%}", *lines]
 
 

@@ -26,7 +26,8 @@ class Bundled:
         known = sources.load(data, classes=classes, bad_rows="skip")
         self._image = known.image
         self._classes = known.classes
-        self._pixel_max, self._mean, self._deviation = known.pixel_max, known.mean, known.deviation
+        self._range = known.source_range or (0, known.pixel_max)
+        self._mean, self._deviation = known.mean, known.deviation
 
     def __call__(self, weights: Weights) -> Predict:
         """Raises ValueError for weights of something else."""
@@ -57,13 +58,14 @@ class Bundled:
     def _images(self, inputs: Any) -> Array:
         """[n, height, width], normalised."""
         height, width = self._image
-        expected = f"expected a list of images, each {height} rows of {width} pixels from 0 to {self._pixel_max}"
+        low, high = self._range
+        expected = f"expected a list of images, each {height} rows of {width} pixels from {low:g} to {high:g}"
         try:
             images = np.asarray(inputs, np.float32)
         except (ValueError, TypeError, OverflowError):
             raise ValueError(f"{expected}; these are no numbers, or not the same number in each row") from None
         if images.ndim != 3 or images.shape[1:] != self._image:
             raise ValueError(f"{expected}; got {' x '.join(map(str, images.shape)) or 'a number'}")
-        if images.size and not (images.min() >= 0 and images.max() <= self._pixel_max):
+        if images.size and not (images.min() >= np.float32(low) and images.max() <= np.float32(high)):
             raise ValueError(f"{expected}; got pixels from {images.min():g} to {images.max():g}")
-        return (images / np.float32(self._pixel_max) - self._mean) / self._deviation
+        return ((images - np.float32(low)) / np.float32(high - low) - self._mean) / self._deviation

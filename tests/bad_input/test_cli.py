@@ -82,7 +82,7 @@ def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
         (("worker", "--servers", NOBODY, "--optimizer", "adm"), "did you mean adam?"),
         (("worker", "--rank", "-1"), "--rank '-1'"),
         (("worker", "--servers", NOBODY, "--model", "cn"), "did you mean cnn?"),
-        (("worker", "--servers", NOBODY, "--data", "/nowhere\x1b"), "data /nowhere\\x1b: no such folder: give digits"),
+        (("worker", "--servers", NOBODY, "--data", "/nowhere\x1b"), "data /nowhere\\x1b: no such file or directory: pass digits"),
         (("worker", "--servers", NOBODY, "--data", "/etc"), "no train-images-idx3-ubyte or train-images"),
         (("worker", "--servers", NOBODY, "--augment", "spin:10\x1b"), "--augment 'spin:10\\x1b': expected none, or"),
         (("worker", "--servers", NOBODY, "--log-codec", "bf6"), "did you mean bf16?"),

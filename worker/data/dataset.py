@@ -15,7 +15,8 @@ from paramserver.wire.checksum import digest
 
 FloatArray = npt.NDArray[np.float32]
 IntArray = npt.NDArray[np.int64]
-_ROWS_AT_ONCE = 4096
+_PIXELS_AT_ONCE = 1 << 16
+"""`np.bincount` widens its input to eight bytes per pixel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +36,11 @@ class Images:
 
 @dataclass(frozen=True, slots=True)
 class BadRows:
-    """Rows of `file` that were left out: how many, the first of them (from 0), and what is wrong with them."""
+    """Rows of `file` that were left out: how many, the first of them (index from 0, line or file name), and why."""
 
     file: str
     count: int
-    first: tuple[int, ...]
+    first: tuple[int | str, ...]
     why: str
 
     def __str__(self) -> str:
@@ -62,6 +63,8 @@ class Dataset:
     mean: np.float32
     deviation: np.float32
     bad_rows: tuple[BadRows, ...] = ()
+    source_range: tuple[float, float] | None = None
+    """The values in the files that pixels 0 and `pixel_max` stand for, if they were rescaled."""
 
     @property
     def image(self) -> tuple[int, int]:
@@ -78,8 +81,12 @@ class Dataset:
         return (scaled - self.mean) / self.deviation
 
     def held_out_images(self) -> FloatArray:
-        """[n, height, width], normalised."""
-        return self.normalised(self.scaled(self.held_out.pixels))
+        """[n, height, width], normalised: four bytes per pixel, so large sets use `prepared` on slices instead."""
+        return self.prepared(self.held_out.pixels)
+
+    def prepared(self, pixels: npt.NDArray[np.uint8]) -> FloatArray:
+        """Stored pixels as the network's input."""
+        return self.normalised(self.scaled(pixels))
 
     def digest(self) -> str:
         """xxh3-128 over images, labels and shape: ranks with equal digests train on the same data."""
@@ -101,8 +108,9 @@ def dataset(
 ) -> Dataset:
     """With the mean and deviation of `training`; where all pixels are equal the deviation is 1."""
     counts = np.zeros(256, np.int64)
-    for row in range(0, len(training), _ROWS_AT_ONCE):
-        counts += np.bincount(training.pixels[row : row + _ROWS_AT_ONCE].reshape(-1), minlength=256)
+    flat = training.pixels.reshape(-1)
+    for start in range(0, len(flat), _PIXELS_AT_ONCE):
+        counts += np.bincount(flat[start : start + _PIXELS_AT_ONCE], minlength=256)
     number = int(counts.sum())
     first = sum(value * int(count) for value, count in enumerate(counts))
     second = sum(value * value * int(count) for value, count in enumerate(counts))

@@ -3,7 +3,7 @@ two of labels, each as it is or packed with gzip, whatever its name says.
 
 A file: two zero bytes, the kind of number (8: unsigned bytes), how many dimensions, their sizes (32 bits, the highest
 byte first), the values. Invariants: no memory is allocated for a size before it was compared with a limit and with the
-size of the file; a damaged file is refused whole; of rows that are bad (no known label, cut off, without their other
+size of the file; a corrupt file is refused whole; of rows that are bad (no known label, cut off, without their other
 half) either none is taken silently or all are counted and named. Must not know: networks, servers, names of files.
 """
 
@@ -16,22 +16,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import Any, BinaryIO
 
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.worker.data.dataset import BadRows, Dataset, Images, dataset
+from paramserver.worker.data.checks import BAD_ROWS, BYTES_MAX, NAMED_MAX, SIDE_MAX, OnBadRows, checked, labelled
+from paramserver.worker.data.dataset import BadRows, Dataset, Images
 from paramserver.worker.data.naming import FILES, PARTS, find
 from paramserver.worker.errors import InvalidArgument
 
-BYTES_MAX = 1 << 30
-"""Of one file's values, unpacked."""
-SIDE_MAX = 1024
-"""Pixels of an image's height or width."""
-NAMED_MAX = 5
-"""Bad rows of a kind that are named."""
-PIXEL_MAX = 255
 _UNSIGNED_BYTES = 8
 _INTEGERS = 12
 _IMAGES = (_UNSIGNED_BYTES, 3)
@@ -44,10 +38,7 @@ _GZIP, _IDX = b"\x1f\x8b", b"\0\0"
 _GZIP_RATIO_MAX = 1040
 """Deflate cannot pack better than 1032 to 1."""
 
-__all__ = ["BAD_ROWS", "FILES", "OnBadRows", "checked", "image_size", "labelled", "load"]
-
-OnBadRows = Literal["refuse", "skip"]
-BAD_ROWS: tuple[OnBadRows, ...] = ("refuse", "skip")
+__all__ = ["BAD_ROWS", "FILES", "OnBadRows", "load"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,35 +74,6 @@ def load(folder: Path, *, classes: int, bad_rows: OnBadRows = "refuse") -> Datas
     return checked(name, training, held_out, bad, classes=classes, bad_rows=bad_rows)
 
 
-def checked(
-    name: str, training: Images, held_out: Images, bad: list[BadRows], *, classes: int, bad_rows: OnBadRows
-) -> Dataset:
-    """Raises InvalidArgument unless both parts are there, fit each other and have no bad rows that matter."""
-    if bad and bad_rows == "refuse":
-        raise InvalidArgument(
-            f"data {name}: " + "; ".join(map(str, bad)),
-            "repair the files, give the number of classes if it is not right, or leave these rows out with "
-            "--bad-rows skip",
-        )
-    parts = (training, held_out)
-    for what, images in zip(PARTS, parts, strict=True):
-        if not len(images):
-            raise InvalidArgument(f"data {name}: no good {what} row is left", "are these the right files?")
-    if training.pixels.shape[1:] != held_out.pixels.shape[1:]:
-        sizes = " but ".join(" x ".join(map(str, images.pixels.shape[1:])) for images in parts)
-        raise InvalidArgument(f"data {name}: training images are {sizes} those held out", "use files of one data set")
-    return dataset(name, training, held_out, classes=classes, pixel_max=PIXEL_MAX, bad_rows=tuple(bad))
-
-
-def image_size(folder: Path) -> tuple[int, int]:
-    """(height, width), from the header of the training images. Raises InvalidArgument as `load` does."""
-    files = find(folder)
-    path, _ = files.pair(PARTS[0])
-    with _opened(path) as (file, _packed):
-        _, height, width = _header(file, path, _IMAGES).sizes
-    return (width, height) if files.transposed else (height, width)
-
-
 @contextmanager
 def _opened(path: Path) -> Iterator[tuple[BinaryIO, bool]]:
     """Its values, unpacked, and whether they were packed: a browser may unpack a file and leave it its .gz, or take the
@@ -126,9 +88,11 @@ def _opened(path: Path) -> Iterator[tuple[BinaryIO, bool]]:
             else:
                 yield plain, False
     except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-        raise InvalidArgument(f"{path}: damaged gzip file: {error}", "copy or download it again") from None
+        raise InvalidArgument(f"{path}: corrupt gzip file: {error}", "copy or download it again") from None
     except OSError as error:
-        raise InvalidArgument(f"{path}: {error.strerror or error}", "can this user read it?") from None
+        raise InvalidArgument(
+            f"{path}: {error.strerror or error}", "check that the file exists and that you may read it"
+        ) from None
 
 
 def _header(file: BinaryIO, path: Path, *forms: tuple[int, int]) -> _Header:
@@ -137,7 +101,7 @@ def _header(file: BinaryIO, path: Path, *forms: tuple[int, int]) -> _Header:
     form = next(((kind, dimensions) for kind, dimensions in forms if magic == bytes((0, 0, kind, dimensions))), None)
     if form is None:
         kind, dimensions = forms[0]
-        hint = "is it the file that its name says?"
+        hint = "check that this is an IDX file with the right name"
         if len(magic) == 4 and magic[:2] == _IDX and magic[3] == dimensions:
             hint = "only unsigned bytes (8) are read"
         elif magic[:1] == b"<":
@@ -153,7 +117,9 @@ def _header(file: BinaryIO, path: Path, *forms: tuple[int, int]) -> _Header:
         raise InvalidArgument(f"{path}: ends within its header", "copy or download it again")
     sizes = tuple(int(size) for size in np.frombuffer(words, ">u4"))
     if sizes[0] < 1:
-        raise InvalidArgument(f"{path}: number of rows 0: expected at least 1", "is it the file that its name says?")
+        raise InvalidArgument(
+            f"{path}: number of rows 0: expected at least 1", "check that this is an IDX file with the right name"
+        )
     for field, size in zip(("height", "width"), sizes[1:], strict=False):
         if not 1 <= size <= SIDE_MAX:
             raise InvalidArgument(f"{path}: {field} {size}: expected 1 to {SIDE_MAX} pixels", "scale the images down")
@@ -169,11 +135,11 @@ def _values(path: Path, *forms: tuple[int, int]) -> tuple[npt.NDArray[np.integer
         if header.value_bytes > BYTES_MAX:
             raise InvalidArgument(
                 f"{path}: {declared} values are {header.value_bytes} bytes: expected at most {BYTES_MAX}",
-                "take fewer rows",
+                "use fewer rows",
             )
         if packed and header.value_bytes > size * _GZIP_RATIO_MAX:
             raise InvalidArgument(
-                f"{path}: {declared} values cannot be packed into its {size} bytes", "its header is damaged"
+                f"{path}: {declared} values cannot be compressed into its {size} bytes", "its header is corrupt"
             )
         if not packed and size > header.length + header.value_bytes:
             raise _too_long(path, declared, header.length + header.value_bytes)
@@ -192,8 +158,8 @@ def _values(path: Path, *forms: tuple[int, int]) -> tuple[npt.NDArray[np.integer
 
 def _too_long(path: Path, declared: str, expected: int) -> InvalidArgument:
     return InvalidArgument(
-        f"{path}: goes on behind the {declared} values that its header names (expected {expected} bytes)",
-        "its header or its end is damaged; copy or download it again",
+        f"{path}: has data after the {declared} values that its header declares (expected {expected} bytes)",
+        "its header or its end is corrupt; copy or download it again",
     )
 
 
@@ -212,18 +178,8 @@ def _pair(images: Path, labels: Path, classes: int) -> tuple[Images, list[BadRow
         bad.append(_bad(path, np.arange(few, min(more, few + NAMED_MAX)), more - few, f"without {missing}"))
     count = min(len(pixels), len(named))
     pixels, named = pixels[:count], named[:count]
-    found, some = labelled(pixels, named, classes, labels)
+    found, some = labelled(pixels, named, classes, labels.name)
     return found, bad + some
-
-
-def labelled(pixels: Any, labels: Any, classes: int, path: Path) -> tuple[Images, list[BadRows]]:
-    """Images with a label from 0 to classes - 1; the others are bad rows of `path`."""
-    wrong = (labels < 0) | (labels >= classes)
-    if not wrong.any():
-        return Images(pixels, labels.astype(np.int64)), []
-    places = np.flatnonzero(wrong)
-    bad = _bad(path, places[:NAMED_MAX], len(places), f"with a label outside 0 to {classes - 1}")
-    return Images(pixels[~wrong], labels[~wrong].astype(np.int64)), [bad]
 
 
 def _bad(path: Path, first: npt.NDArray[np.int64], count: int, why: str) -> BadRows:

@@ -25,6 +25,14 @@ DEPTH_MAX = 3
 ENTRIES_MAX = 10_000
 """Files and folders that are looked at."""
 SHOWN_MAX = 8
+FORMATS = (
+    "pass digits, a .csv or .npz file, or a directory with train.csv, with IDX files such as MNIST's, or with one "
+    "subdirectory of images per class"
+)
+_SPLIT = re.compile(
+    r"(?<![a-z])[xy]?(?:(?P<train>train(?:ing)?)|(?P<test>test(?:ing)?|t10k)|(?P<val>val(?:id(?:ation)?)?))"
+    r"(?=(?:[xy]|set|data)?(?![a-z]))"
+)
 _NAME = re.compile(
     r"(?P<set>.*?)[-_. ]?(?P<part>train|t10k|test)[-_. ](?P<what>images|labels)[-_. ]idx\d[-_. ](?:ubyte|int)"
     r"(?: ?\(\d+\))?(?:\.gz)?(?: ?\(\d+\))?",
@@ -68,27 +76,57 @@ def find(place: Path) -> FileSet:
     try:
         return _chosen(place)
     except OSError as error:
-        raise InvalidArgument(f"data {place}: {error.strerror or error}", "can this user read it?") from None
+        raise InvalidArgument(
+            f"data {place}: {error.strerror or error}", "check that the path exists and that you may read it"
+        ) from None
+
+
+def split_of(name: str) -> tuple[str | None, str]:
+    """The split that a name mentions ("train", "test", "val" or None), and the lower-case name without that word."""
+    name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
+    match = _SPLIT.search(name)
+    if match is None or match.lastgroup is None:
+        return None, name
+    start, end = match.span(match.lastgroup)
+    return match.lastgroup, name[:start] + name[end:]
+
+
+def pairs(paths: Iterable[Path]) -> list[tuple[Path, Path | None]]:
+    """Each training file or directory, with the test (or else validation) sibling whose name is otherwise equal."""
+    named = {(path.parent, *split_of(path.name)): path for path in paths}
+    return [
+        (path, named.get((folder, "test", rest)) or named.get((folder, "val", rest)))
+        for (folder, split, rest), path in named.items()
+        if split == "train"
+    ]
+
+
+def ambiguous(place: Path, choices: Iterable[object]) -> InvalidArgument:
+    """The error for a directory that holds several data sets."""
+    names = sorted(map(str, choices))
+    more = ", ..." if len(names) > SHOWN_MAX else ""
+    return InvalidArgument(
+        f"data {place}: found {len(names)} data sets, expected one", f"choose one: {', '.join(names[:SHOWN_MAX])}{more}"
+    )
 
 
 def _chosen(place: Path) -> FileSet:
     if place.is_dir():
         folder, name = place, None
     elif place.exists():
-        raise InvalidArgument(
-            f"data {place}: is a file, and a folder with four IDX files is expected", f"give its folder: {place.parent}"
-        )
+        hint = f"pass its directory: {place.parent}" if _NAME.fullmatch(place.name) else FORMATS
+        raise InvalidArgument(f"data {place}: this file is not a data set in a supported format", hint)
     else:
         folder, name = place.parent, place.name.lower()
-    entries = list(_below(folder, DEPTH_MAX if name is None else 1)) if folder.is_dir() else []
+    entries = list(below(folder, DEPTH_MAX if name is None else 1)) if folder.is_dir() else []
     found = _sets(entries)
     if name is not None:
         found = [one for one in found if one.folder == folder and one.name.lower() == name]
         if not found:
             beside = folder.iterdir() if folder.is_dir() else ()
             like = next((one for one in beside if one.name.lower() == name), None)
-            hint = f"there is {like}" if like else "give digits, or a folder with IDX files such as MNIST"
-            raise InvalidArgument(f"data {place}: no such folder", hint)
+            hint = f"did you mean {like}?" if like else FORMATS
+            raise InvalidArgument(f"data {place}: no such file or directory", hint)
     whole = [one for one in found if one.whole]
     if not whole:
         raise _incomplete(place, found, entries)
@@ -97,14 +135,11 @@ def _chosen(place: Path) -> FileSet:
     near = [one for one in whole if len(one.folder.parts) == nearest]
     plain = next((one for one in near if one.folder == folder and not one.name), None)
     if len(near) > 1 and plain is None:
-        choices = sorted(one.choice for one in near)
-        raise InvalidArgument(
-            f"data {place}: {len(near)} data sets are there, and one is expected", f"choose one: {', '.join(choices)}"
-        )
+        raise ambiguous(place, [one.choice for one in near])
     return plain or near[0]
 
 
-def _below(folder: Path, depth: int) -> Iterable[Path]:
+def below(folder: Path, depth: int) -> Iterable[Path]:
     """Files, those of the folder itself first."""
     os.listdir(folder)  # os.walk says nothing of what it may not read
     seen = 0
@@ -150,9 +185,8 @@ def _incomplete(place: Path, found: list[FileSet], entries: list[Path]) -> Inval
     shown = list(have.values()) or entries
     there = ", ".join(str(path.name) for path in shown[:SHOWN_MAX]) or "nothing"
     more = f" and {len(shown) - SHOWN_MAX} more" if len(shown) > SHOWN_MAX else ""
-    hint = "a data set is four files: " + ", ".join(sum(FILES.values(), ()))
+    hint = "an IDX data set has four files: " + ", ".join(sum(FILES.values(), ())) if have else FORMATS
     if archive := next((one for one in entries if one.suffix.lower() in (".zip", ".tar", ".tgz", ".7z")), None):
         hint = f"unpack {archive} first; {hint}"
-    elif len(arrays := [one for one in entries if one.suffix.lower() == ".npz"]) == 1:
-        hint = f"a file of arrays is named itself: {arrays[0]}; {hint}"
-    return InvalidArgument(f"data {place}: no {missing[0]} or {missing[0]}.gz; found: {there}{more}", hint)
+    what = f"{missing[0]} or {missing[0]}.gz" if have else "data set"
+    return InvalidArgument(f"data {place}: no {what}; found: {there}{more}", hint)

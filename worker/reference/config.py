@@ -7,6 +7,7 @@ how training goes on, command lines.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +21,8 @@ from paramserver.worker.arguments import parse_servers
 from paramserver.worker.data import digits, sources
 from paramserver.worker.data.augment import USUAL, Augmentation
 from paramserver.worker.data.batches import Batches
+from paramserver.worker.data.checks import BAD_ROWS, OnBadRows
 from paramserver.worker.data.dataset import Dataset
-from paramserver.worker.data.idx import BAD_ROWS, OnBadRows
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.reference.mixed import Mixed
 from paramserver.worker.reference.network import NETWORKS, Network, build
@@ -30,7 +31,7 @@ PRECISIONS = ("fp32", "mixed")
 EVALUATE_EVERY_MIN = 25
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class TrainConfig:
     """One rank's part in a run. All ranks of a run give the same values but `rank`, `device` and files."""
 
@@ -59,7 +60,7 @@ class TrainConfig:
     hidden: tuple[int, ...] = (128, 64)
     """Units of the hidden layers of an mlp."""
     data: str = digits.NAME
-    """"digits", or a folder of IDX files."""
+    """"digits", or the path of a data set."""
     classes: int = digits.CLASSES
     bad_rows: OnBadRows = "refuse"
     """What to do with rows of the data that cannot be right."""
@@ -149,11 +150,19 @@ class TrainConfig:
 
     def build(self, xp: Any = np) -> Network:
         """Raises as `spec`."""
-        network = build(self.network, sources.image_size(self.data), self.classes, self.hidden, xp)
+        if self.data == digits.NAME:  # known without scikit-learn
+            image, classes = (digits.SIDE, digits.SIDE), self.classes
+        else:
+            image, classes = self._dataset.image, self._dataset.classes
+        network = build(self.network, image, classes, self.hidden, xp)
         return Mixed(network, xp) if self.precision == "mixed" else network
 
     def load(self) -> Dataset:
-        """Raises InvalidArgument."""
+        """The data set, read once. Raises InvalidArgument."""
+        return self._dataset
+
+    @cached_property
+    def _dataset(self) -> Dataset:
         return sources.load(self.data, classes=self.classes, bad_rows=self.bad_rows)
 
     def batches(self, data: Dataset, rank: int | None = None) -> Batches:

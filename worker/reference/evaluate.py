@@ -6,7 +6,7 @@ not know: servers, where images come from.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -49,13 +49,15 @@ def evaluate(
     *,
     classes: int,
     xp: Any = np,
+    prepare: Callable[[Array], Array] = lambda images: images,
 ) -> Evaluation:
-    """images [n, height, width] and weights on the device of `xp`, labels [n] on the host; n at least 1."""
+    """images [n, height, width] and weights on the device of `xp`, labels [n] on the host; n at least 1.
+    `prepare` turns each slice of `images` into the network's input, so that all of them need not exist as floats."""
     loss = 0.0
     counts = np.zeros((classes, classes), np.int64)
     for first in range(0, len(labels), IMAGES_AT_ONCE):
         some = labels[first : first + IMAGES_AT_ONCE]
-        logits = network.logits(weights, images[first : first + IMAGES_AT_ONCE])
+        logits = network.logits(weights, prepare(images[first : first + IMAGES_AT_ONCE]))
         losses, _ = cross_entropy(xp, logits, xp.asarray(some))
         loss += float(losses.sum(dtype=np.float64))
         taken = logits.argmax(axis=1)

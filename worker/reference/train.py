@@ -88,8 +88,6 @@ class _Run:
         self._device = devices.get(config.device)
         self._data = config.load()
         self._network = config.build(self._device.xp)
-        with self._device.guarded("copying images to the device"):
-            self._held_out = self._device.from_host(self._data.held_out_images())
         self._evaluate_every = config.evaluate_every or max(
             EVALUATE_EVERY_MIN, len(self._data.training) // (config.batch * config.ranks)
         )
@@ -222,10 +220,16 @@ class _Run:
             return float(loss)
 
     def _evaluate(self, link: Link) -> Evaluation:
-        labels = self._data.held_out.labels
+        data, device = self._data, self._device
         with self._device.guarded("evaluating"):
             return evaluate(
-                self._network, link.weights, self._held_out, labels, classes=self._data.classes, xp=self._device.xp
+                self._network,
+                link.weights,
+                data.held_out.pixels,
+                data.held_out.labels,
+                classes=data.classes,
+                xp=device.xp,
+                prepare=lambda pixels: device.from_host(data.prepared(pixels)),
             )
 
     def _look_at_leaders(self, client: Client) -> None:

@@ -133,7 +133,7 @@ def test_the_last_lines(capsys: pytest.CaptureFixture[str]) -> None:
     command.tell(result, stream, as_json=False)
     assert stream.getvalue().splitlines() == [
         "held-out images: loss 0.2500  accuracy 95.00%",
-        "class  precision  recall   images  taken for it",
+        "class  precision  recall   images  predicted",
         "0      90.00%     100.00%  18      20",
         "1      -          0.00%    2       0",
         "done: 10 steps (3 before this start), 1.0 steps/s  accuracy 95.00%  digest ab",

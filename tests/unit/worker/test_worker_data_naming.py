@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.worker.data import idx, npz, sources
+from paramserver.worker.data import idx, sources
 from paramserver.worker.errors import InvalidArgument
 from tests.unit.worker.idx_files import packed
 
@@ -53,7 +53,6 @@ def test_the_same_images_whatever_the_files_are_called(
     data = idx.load(put(tmp_path, name, content), classes=10)
     assert np.array_equal(data.training.pixels, PIXELS)
     assert data.held_out.labels.tolist() == [0, 1, 2, 3]
-    assert idx.image_size(tmp_path) == (9, 8)
 
 
 def test_what_macos_keeps_beside_each_file_is_no_second_data_set(tmp_path: Path) -> None:
@@ -66,14 +65,14 @@ def test_emnist_is_turned_upright_and_says_so(tmp_path: Path) -> None:
     put(tmp_path, lambda name: f"gzip/emnist-digits-{name.replace('t10k', 'test')}.gz", gzip.compress)
     data = idx.load(tmp_path, classes=10)
     assert np.array_equal(data.training.pixels, PIXELS.transpose(0, 2, 1))
-    assert data.image == idx.image_size(tmp_path) == (8, 9)
+    assert data.image == (8, 9)
     assert "turned upright" in data.name
 
 
 def test_one_of_several_data_sets_is_chosen_by_the_words_of_the_refusal(tmp_path: Path) -> None:
     for split in ("digits", "letters"):
         put(tmp_path, lambda name, split=split: f"emnist-{split}-{name}")  # type: ignore[misc]
-    with pytest.raises(InvalidArgument, match="2 data sets are there, and one is expected") as caught:
+    with pytest.raises(InvalidArgument, match="found 2 data sets, expected one") as caught:
         idx.load(tmp_path, classes=10)
     choices = caught.value.hint.removeprefix("choose one: ").split(", ")
     assert choices == [str(tmp_path / "emnist-digits"), str(tmp_path / "emnist-letters")]
@@ -99,7 +98,7 @@ def test_a_refusal_names_what_is_there_and_what_is_needed(tmp_path: Path) -> Non
     (tmp_path / "t10k-labels-idx1-ubyte").unlink()
     with pytest.raises(InvalidArgument, match=r"no t10k-labels-idx1-ubyte or .*found: .*t10k-images-idx3-ubyte"):
         idx.load(tmp_path, classes=10)
-    with pytest.raises(InvalidArgument, match=r"is a file, and a folder with four IDX files is expected"):
+    with pytest.raises(InvalidArgument, match=r"not a data set in a supported format; pass its directory"):
         idx.load(tmp_path / "train-images-idx3-ubyte", classes=10)
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "gzip.zip").write_bytes(b"PK")
@@ -113,11 +112,9 @@ def test_the_file_that_keras_keeps(tmp_path: Path) -> None:
     np.savez_compressed(path, **arrays)  # type: ignore[arg-type]
     data = sources.load(str(path), classes=10, bad_rows="refuse")
     assert np.array_equal(data.training.pixels, PIXELS)
-    assert sources.image_size(str(path)) == (9, 8)
     with pytest.raises(InvalidArgument, match=r"mnist\.npz, y_train: 3 rows with a label outside 0 to 6: 7, 8, 9"):
         sources.load(str(path), classes=7, bad_rows="refuse")
-    with pytest.raises(InvalidArgument, match=r"a file of arrays is named itself: .*mnist\.npz"):
-        sources.load(str(tmp_path), classes=10, bad_rows="refuse")
+    assert sources.load(str(tmp_path), classes=10, bad_rows="refuse").digest() == data.digest()
 
 
 def test_a_file_for_each_array_as_kmnist_has_them(tmp_path: Path) -> None:
@@ -133,7 +130,6 @@ def test_a_file_for_each_array_as_kmnist_has_them(tmp_path: Path) -> None:
         data = sources.load(str(place), classes=10, bad_rows="refuse")
         assert np.array_equal(data.training.pixels, PIXELS)
         assert data.held_out.labels.tolist() == [0, 1, 2, 3]
-        assert sources.image_size(str(place)) == (9, 8)
     put_arrays("kmnist")
     with pytest.raises(InvalidArgument, match=r"choose one: .*/k49, .*/kmnist"):
         sources.load(str(tmp_path), classes=10, bad_rows="refuse")
@@ -142,17 +138,17 @@ def test_a_file_for_each_array_as_kmnist_has_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arrays", "told"),
     [
-        ({"x_train": PIXELS}, "no y_train; found: x_train"),
-        ({"x_train": PIXELS / 255}, r"x_train is float64 \[12, 9, 8\]; expected images"),
+        ({"x_train": PIXELS}, "no training images with labels; found: x_train"),
+        ({"x_train": PIXELS.reshape(12, 72), "y_train": LABELS}, r"x_train is uint8 \[12, 72\]; expected numbers"),
         ({"x_train": PIXELS, "y_train": LABELS[:5]}, "x_train has 12 rows, y_train 5"),
-        ({"x_train": np.array([{}])}, "x_train is object"),
+        ({"x_train": np.array([{}]), "y_train": LABELS}, "x_train holds pickled Python objects"),
     ],
 )
 def test_other_arrays_are_refused(tmp_path: Path, arrays: dict[str, np.ndarray], told: str) -> None:
     path = tmp_path / "a.npz"
     np.savez(path, **arrays)  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match=told):
-        npz.load(path, classes=10, bad_rows="refuse")
+        sources.load(str(path), classes=10, bad_rows="refuse")
 
 
 def test_an_array_larger_than_allowed_is_refused_by_its_header(tmp_path: Path) -> None:
@@ -162,8 +158,9 @@ def test_an_array_larger_than_allowed_is_refused_by_its_header(tmp_path: Path) -
     )
     with zipfile.ZipFile(tmp_path / "a.npz", "w") as archive:
         archive.writestr("x_train.npy", header.getvalue())
+        archive.writestr("y_train.npy", header.getvalue())
     with pytest.raises(InvalidArgument, match="x_train has 2000000000000 bytes"):
-        npz.load(tmp_path / "a.npz", classes=10, bad_rows="refuse")
+        sources.load(str(tmp_path / "a.npz"), classes=10, bad_rows="refuse")
     (tmp_path / "b.npz").write_bytes(b"PK")
-    with pytest.raises(InvalidArgument, match=r"no whole \.npz file"):
-        npz.load(tmp_path / "b.npz", classes=10, bad_rows="refuse")
+    with pytest.raises(InvalidArgument, match=r"not a valid \.npz file"):
+        sources.load(str(tmp_path / "b.npz"), classes=10, bad_rows="refuse")

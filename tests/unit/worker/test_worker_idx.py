@@ -31,7 +31,6 @@ def test_files_as_they_are(folder: Path) -> None:
     assert np.array_equal(data.training.pixels, PIXELS)
     assert data.training.labels.tolist() == LABELS.tolist()
     assert (len(data.held_out), data.image, data.bad_rows) == (4, (9, 8), ())
-    assert idx.image_size(folder) == sources.image_size(str(folder)) == (9, 8)
     assert data.mean == pytest.approx((PIXELS / 255).mean())
     assert data.deviation == pytest.approx((PIXELS / 255).std())
     assert sources.load(str(folder), classes=10, bad_rows="refuse").digest() == data.digest()
@@ -45,14 +44,13 @@ def test_gzip_and_the_other_way_to_write_a_name(folder: Path) -> None:
     (folder / TRAIN_LABELS).rename(folder / "train-labels.idx1-ubyte")
     again = idx.load(folder, classes=10)
     assert again.digest() == plain.digest()
-    assert idx.image_size(folder) == (9, 8)
 
 
 def test_no_folder_and_no_files(tmp_path: Path) -> None:
-    with pytest.raises(InvalidArgument, match=r"no such folder; give digits, or a folder with IDX files"):
+    with pytest.raises(InvalidArgument, match=r"no such file or directory; pass digits"):
         idx.load(tmp_path / "nowhere", classes=10)
-    with pytest.raises(InvalidArgument, match=r"no train-images-idx3-ubyte or train-images-idx3-ubyte\.gz"):
-        sources.image_size(str(tmp_path))
+    with pytest.raises(InvalidArgument, match=r"no data set; found: nothing; pass digits"):
+        sources.load(str(tmp_path), classes=10, bad_rows="refuse")
     with pytest.raises(InvalidArgument, match=r"classes 9; the digits have 10"):
         sources.load("digits", classes=9, bad_rows="refuse")
 
@@ -60,7 +58,7 @@ def test_no_folder_and_no_files(tmp_path: Path) -> None:
 WRONG: dict[str, tuple[str, Callable[[bytes], bytes], str]] = {
     "labels as images": (TRAIN_IMAGES, lambda _: packed(LABELS), r"magic number 0x00000801: expected 0x00000803"),
     "empty": (TRAIN_LABELS, lambda _: b"", r"magic number 0x-: expected 0x00000801"),
-    "random": (HELD_OUT_IMAGES, lambda _: b"\x89PNG\r\n\x1a\n", r"t10k-images.*0x89504e47.*is it the file"),
+    "random": (HELD_OUT_IMAGES, lambda _: b"\x89PNG\r\n\x1a\n", r"t10k-images.*0x89504e47.*is an IDX file"),
     "floats": (TRAIN_IMAGES, lambda old: old[:2] + b"\x0d" + old[3:], r"0x00000d03.*only unsigned bytes"),
     "a web page": (TRAIN_LABELS, lambda _: b"<!DOCTYPE html>", "it is a web page: download the file itself"),
     "cut in its header": (TRAIN_IMAGES, lambda old: old[:9], "ends within its header"),
@@ -68,7 +66,7 @@ WRONG: dict[str, tuple[str, Callable[[bytes], bytes], str]] = {
     "no height": (TRAIN_IMAGES, lambda _: packed(PIXELS[:, :0]), "height 0: expected 1 to 1024"),
     "huge width": (TRAIN_IMAGES, lambda old: old[:12] + b"\xff" * 4 + old[16:], "width 4294967295: expected 1 to"),
     "too many rows": (TRAIN_IMAGES, lambda old: old[:4] + b"\xff" * 4 + old[8:], r"bytes: expected at most 1073741824"),
-    "too long": (TRAIN_LABELS, lambda old: old + b"x", r"goes on behind the 12 values .*expected 20 bytes"),
+    "too long": (TRAIN_LABELS, lambda old: old + b"x", r"has data after the 12 values .*expected 20 bytes"),
 }
 
 
@@ -92,7 +90,7 @@ def test_damaged_gzip_is_refused(folder: Path) -> None:
     flipped[-5] ^= 1  # of the checksum at the end
     for wrong in (whole[:-20], bytes(flipped), b"not gzip at all", whole[:-8]):
         path.write_bytes(wrong)
-        with pytest.raises(InvalidArgument, match=r"ubyte\.gz: damaged gzip file"):
+        with pytest.raises(InvalidArgument, match=r"ubyte\.gz: corrupt gzip file"):
             idx.load(folder, classes=10, bad_rows="skip")
 
 
@@ -102,7 +100,7 @@ def test_a_gzip_bomb_is_refused_before_it_is_unpacked(folder: Path, monkeypatch:
     path = folder / f"{TRAIN_IMAGES}.gz"
     monkeypatch.setattr(idx.np, "empty", lambda *_: pytest.fail("memory was allocated"))
     path.write_bytes(gzip.compress(struct.pack(">4B3I", 0, 0, 8, 3, 1000, 1000, 1000)))
-    with pytest.raises(InvalidArgument, match="cannot be packed into its"):
+    with pytest.raises(InvalidArgument, match="cannot be compressed into its"):
         idx.load(folder, classes=10)
     monkeypatch.undo()
     path.write_bytes(gzip.compress(packed(PIXELS) + bytes(10_000_000)))
@@ -114,7 +112,7 @@ def test_a_gzip_bomb_is_refused_before_it_is_unpacked(folder: Path, monkeypatch:
         return plain(self, size)
 
     monkeypatch.setattr(gzip.GzipFile, "read", counted)
-    with pytest.raises(InvalidArgument, match="goes on behind"):
+    with pytest.raises(InvalidArgument, match="has data after"):
         idx.load(folder, classes=10)
     assert sum(read) < 1000
 
@@ -145,13 +143,13 @@ def test_rows_that_are_cut_off_or_lack_their_other_half(folder: Path) -> None:
     data = idx.load(folder, classes=10, bad_rows="skip")
     assert (len(data.training), len(data.held_out)) == (9, 3)
     (folder / TRAIN_IMAGES).write_bytes(packed(PIXELS)[:20])
-    with pytest.raises(InvalidArgument, match="no good training row is left"):
+    with pytest.raises(InvalidArgument, match="no valid training row is left"):
         idx.load(folder, classes=10, bad_rows="skip")
 
 
 def test_two_data_sets_in_one_folder(folder: Path) -> None:
     (folder / HELD_OUT_IMAGES).write_bytes(packed(PIXELS[:4, :8]))
-    with pytest.raises(InvalidArgument, match="training images are 9 x 8 but 8 x 8 those held out"):
+    with pytest.raises(InvalidArgument, match="training images are 9 x 8, but held-out images are 8 x 8"):
         idx.load(folder, classes=10)
 
 
@@ -160,5 +158,5 @@ def test_a_folder_that_cannot_be_read(folder: Path, monkeypatch: pytest.MonkeyPa
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(Path, "open", denied)
-    with pytest.raises(InvalidArgument, match=r"Permission denied; can this user read it"):
+    with pytest.raises(InvalidArgument, match=r"Permission denied; check that the file exists"):
         idx.load(folder, classes=10)

@@ -266,7 +266,7 @@ def test_all_problems_of_a_configuration_at_once(tmp_path: Path) -> None:
     assert config(tmp_path, network="rnn").validate() == ["network 'rnn': expected one of mlp, cnn"]
     missing = config(tmp_path, data=str(tmp_path / "mnist")).validate()
     assert len(missing) == 1
-    assert "mnist: no such folder: give digits, or a folder with IDX files" in missing[0]
+    assert "mnist: no such file or directory: pass digits" in missing[0]
 
 
 def test_images_that_are_too_small_for_the_cnn_are_a_problem(tmp_path: Path) -> None:
