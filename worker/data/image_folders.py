@@ -152,6 +152,6 @@ def _gray(image: Image) -> Image:
         if image.mode == "F" or values.min() < 0 or values.max() > 0xFFFF:
             raise ValueError("the pixel range is unknown")
         return Image.fromarray((values >> 8).astype(np.uint8))
-    if image.has_transparency_data:
+    if "A" in image.getbands() or "transparency" in image.info:
         image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
     return image.convert("L")

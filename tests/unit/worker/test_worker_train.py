@@ -214,7 +214,7 @@ def test_a_folder_of_files_is_trained_on_without_its_bad_row(cluster: FakeCluste
     write(tmp_path, pixels, labels, held_out=6)
     events: list[Event] = []
     of_files = {"network": "cnn", "data": str(tmp_path), "classes": 3, "batch": 4, "steps": 3}
-    assert config(tmp_path, **of_files).spec().parameters == 110_474 - 7 * 129
+    assert config(tmp_path, bad_rows="skip", **of_files).spec().parameters == 110_474 - 7 * 129
     with pytest.raises(errors.InvalidArgument, match="1 row with a label outside 0 to 2: 7"):
         train(config(tmp_path, **of_files))
     result = train(config(tmp_path, bad_rows="skip", **of_files), events.append)
