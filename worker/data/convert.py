@@ -174,7 +174,7 @@ def _as_bytes(part: Rows, keep: Array, low: float, high: float) -> npt.NDArray[n
     for chunk in _chunks(part.blocks):
         values = chunk[keep[read : read + len(chunk)]].astype(np.float64)
         if values.ndim == 4:
-            values = sum(weight * values[..., channel] for channel, weight in enumerate(_LUMA))
+            values = _LUMA[0] * values[..., 0] + _LUMA[1] * values[..., 1] + _LUMA[2] * values[..., 2]
         pixels[written : written + len(values)] = np.rint((values - low) * (PIXEL_MAX / (high - low)))
         read, written = read + len(chunk), written + len(values)
     return pixels
