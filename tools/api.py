@@ -1,11 +1,10 @@
-"""The public names of the client, from the code: docs/api.md with their docstrings, and the list that a test locks.
+"""Lists the client's public names and signatures in tests/docs/public_api.txt, which a test compares with the code.
 
-    python -m tools.api write        rewrite both
-    python -m tools.api check        exit with 1 if one of them is not what the code says
+    python -m tools.api write        rewrite the list
+    python -m tools.api check        exit with 1 if the list is out of date
 
-Owns what counts as public: what `paramserver.__all__`, `paramserver.aio`, `paramserver.jax`, `paramserver.torch`,
-`paramserver.vllm` and `paramserver.errors` list, and of classes what has no underscore. PyTorch need not be installed:
-what the adapter takes from it when it is imported has a stand-in here. Must not know: what any of it does.
+A name is public if the `__all__` of a module in `entries` lists it, or if it is a member of such a class and has no
+leading underscore. PyTorch is mocked, so it does not have to be installed.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from __future__ import annotations
 import enum
 import importlib
 import inspect
-import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,19 +20,12 @@ from typing import Any, NamedTuple
 from unittest.mock import MagicMock
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "docs/api.md"
 LOCK = ROOT / "tests/docs/public_api.txt"
-HEAD = """# API reference
-
-Made from the docstrings by `python -m tools.api write`; a test says when it is not up to date. How to use it, and what
-each call promises: [the client](guide/client.md).
-"""
 
 
 class Entry(NamedTuple):
-    """`shown`: name and signature, in one line. `level`: 2 a module, 3 a name of it, 4 a member of that."""
+    """A public name. `shown` is the name with its signature, on one line."""
 
-    level: int
     name: str
     shown: str
     doc: str
@@ -50,7 +41,7 @@ def entries() -> Iterator[Entry]:
         "paramserver.errors",
     ):
         module = _torch() if name == "paramserver.torch" else importlib.import_module(name)
-        yield Entry(2, name, name, inspect.getdoc(module) or "")
+        yield Entry(name, name, inspect.getdoc(module) or "")
         for one in sorted(module.__all__, key=str.lower):
             value = getattr(module, one)
             if not isinstance(value, ModuleType):
@@ -78,19 +69,19 @@ def _torch() -> ModuleType:
 def _of(name: str, value: Any, *, members: bool) -> Iterator[Entry]:
     doc = inspect.getdoc(value) or ""
     if inspect.isfunction(value):
-        yield Entry(3, name, f"{name}{signature(value)}", doc)
+        yield Entry(name, f"{name}{signature(value)}", doc)
     elif not inspect.isclass(value):
-        yield Entry(3, name, f"{name}: {type(value).__name__}", doc)
+        yield Entry(name, f"{name}: {type(value).__name__}", doc)
     elif issubclass(value, enum.Enum):
-        yield Entry(3, name, f"class {name}: {', '.join(value.__members__)}", doc)
+        yield Entry(name, f"class {name}: {', '.join(value.__members__)}", doc)
     elif issubclass(value, Exception):
         retryable = "retryable" if value.retryable else "not retryable"  # type: ignore[attr-defined]
         parent = value.__mro__[1].__name__
-        yield Entry(3, name, f"class {name}({parent}): {value.code}, {retryable}", doc)  # type: ignore[attr-defined]
+        yield Entry(name, f"class {name}({parent}): {value.code}, {retryable}", doc)  # type: ignore[attr-defined]
     else:
         made = signature(value.__init__) if _own(value, "__init__") else ""
         init = inspect.getdoc(value.__init__) if "__init__" in vars(value) else None
-        yield Entry(3, name, f"class {name}{made}", f"{doc}\n\n{init}" if init else doc)
+        yield Entry(name, f"class {name}{made}", f"{doc}\n\n{init}" if init else doc)
         for one, member in sorted(_members(value).items()):
             if members and not one.startswith("_"):
                 yield from _member(name, one, member)
@@ -111,12 +102,12 @@ def _member(owner: str, name: str, member: Any) -> Iterator[Entry]:
     where = f"{owner}.{name}"
     if isinstance(member, property) and member.fget is not None:
         kind = member.fget.__annotations__.get("return", "")
-        yield Entry(4, where, f"{where}: {kind}", inspect.getdoc(member) or "")
+        yield Entry(where, f"{where}: {kind}", inspect.getdoc(member) or "")
     elif isinstance(member, classmethod):
-        yield Entry(4, where, f"{where}{signature(member.__func__)}", inspect.getdoc(member.__func__) or "")
+        yield Entry(where, f"{where}{signature(member.__func__)}", inspect.getdoc(member.__func__) or "")
     elif inspect.isfunction(member):
         awaited = "await " if inspect.iscoroutinefunction(member) else ""
-        yield Entry(4, where, f"{awaited}{where}{signature(member)}", inspect.getdoc(member) or "")
+        yield Entry(where, f"{awaited}{where}{signature(member)}", inspect.getdoc(member) or "")
 
 
 def signature(function: Any) -> str:
@@ -151,43 +142,17 @@ def lock() -> str:
     return "".join(f"{entry.shown}\n" for entry in entries())
 
 
-def page() -> str:
-    parts = [HEAD]
-    for level, name, shown, doc in entries():
-        heading = f"{'#' * level} {name}" if level < 4 else f"#### {name.rpartition('.')[2]}"
-        text = f"\n```text\n{_folded(shown)}\n```\n" if level > 2 else ""
-        parts.append(f"{heading}\n{text}\n{_prose(doc)}")
-    return "\n".join(parts)
-
-
-def _folded(shown: str) -> str:
-    """A long signature, a parameter a line."""
-    opening, closing = shown.find("("), shown.rfind(")")
-    if len(shown) <= 100 or opening < 0:
-        return shown
-    inner = re.split(r", (?=\*|[a-z_]+:)", shown[opening + 1 : closing])
-    lines = ",\n    ".join(inner)
-    return f"{shown[:opening]}(\n    {lines},\n{shown[closing:]}"
-
-
-def _prose(doc: str) -> str:
-    """As it stands: docstrings are laid out by hand."""
-    return f"```text\n{doc}\n```\n" if doc else ""
-
-
 def main(arguments: list[str]) -> int:
-    wanted = {PAGE: page(), LOCK: lock()}
     if arguments == ["write"]:
-        for path, text in wanted.items():
-            path.write_text(text)
+        LOCK.write_text(lock())
         return 0
     if arguments != ["check"]:
         print(__doc__)
         return 2
-    stale = [path for path, text in wanted.items() if not path.exists() or path.read_text() != text]
-    for path in stale:
-        print(f"{path.relative_to(ROOT)} is not what the code says: python -m tools.api write")
-    return 1 if stale else 0
+    if LOCK.read_text() != lock():
+        print(f"{LOCK.relative_to(ROOT)} is out of date: python -m tools.api write")
+        return 1
+    return 0
 
 
 if __name__ == "__main__":

@@ -1,11 +1,8 @@
-"""The public names and signatures are locked, documented, and what docs/api.md says."""
+"""The public names and signatures are locked and documented."""
 
 from __future__ import annotations
 
 import difflib
-from pathlib import Path
-
-import pytest
 
 from paramserver.wire.optimizers import OPTIMIZERS
 from tools import api
@@ -16,11 +13,10 @@ ARRAYS = {"pull", "pull_later", "push", "push_pull", "buffer", "accumulate", "wa
 """Calls that take or give arrays: directly, or as the call says that they refer to."""
 
 
-@pytest.mark.parametrize(("path", "text"), [(api.LOCK, api.lock), (api.PAGE, api.page)])
-def test_what_is_public_is_locked(path: Path, text: object) -> None:
-    """A changed name or signature is seen in review; `python -m tools.api write` rewrites both files."""
-    there, here = path.read_text().splitlines(), text().splitlines()  # type: ignore[operator]
-    changed = "\n".join(difflib.unified_diff(there, here, str(path.name), "the code", lineterm="", n=1))
+def test_what_is_public_is_locked() -> None:
+    """A changed name or signature is seen in review; `python -m tools.api write` rewrites the list."""
+    there, here = api.LOCK.read_text().splitlines(), api.lock().splitlines()
+    changed = "\n".join(difflib.unified_diff(there, here, api.LOCK.name, "the code", lineterm="", n=1))
     assert not changed, f"python -m tools.api write, if this is meant:\n{changed}"
 
 

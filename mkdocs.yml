@@ -1,0 +1,140 @@
+site_name: paramserver
+site_description: Fault-tolerant data-parallel training on Raft-replicated parameter servers
+
+theme:
+  name: material
+  font: false  # web fonts would need the network
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight, toc.follow]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+hooks: [tools/docs_hooks.py]
+
+plugins:
+  - search
+  - offline
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_style: google
+            docstring_section_style: list
+            docstring_options: {returns_multiple_items: false, returns_named_value: false}
+            filters: ["!^_"]
+            inherited_members: true
+            line_length: 88
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            show_symbol_type_toc: true
+
+markdown_extensions:
+  - admonition
+  - tables
+  - pymdownx.highlight
+  - pymdownx.magiclink
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # the same anchors as on GitHub
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+not_in_nav: |
+  /adr/
+  /repository/
+
+# tools/docs_hooks.py adds the pages under repository/, which are files outside docs/.
+nav:
+  - Getting started:
+      - README.md
+      - Install: repository/README.md
+      - guide/quickstart.md
+  - Concepts:
+      - guide/consistency.md
+      - operate/durability.md
+      - faults.md
+      - Benchmarks:
+          - benchmarks.md
+          - benchmarks/recipe.md
+          - benchmarks/faults.md
+          - benchmarks/diloco.md
+          - benchmarks/push-pull.md
+          - benchmarks/commit.md
+  - Guides:
+      - Frameworks:
+          - guide/pytorch.md
+          - guide/transformers.md
+          - guide/lightning.md
+          - guide/jax.md
+          - guide/cupy.md
+          - guide/client.md
+          - guide/libraries.md
+      - Training:
+          - guide/launch.md
+          - guide/checkpoints.md
+          - guide/learning-rate.md
+          - guide/partial-gradients.md
+          - guide/precision.md
+          - guide/diloco.md
+          - models.md
+      - Inference:
+          - guide/publish.md
+          - guide/inference-engines.md
+          - guide/serving.md
+  - Operations:
+      - operate/start.md
+      - operate/deploy.md
+      - operate/security.md
+      - operate/status.md
+      - operate/monitoring.md
+      - operate/nodes.md
+      - operate/backup.md
+      - operate/disks.md
+      - operate/refusals.md
+      - operate/exit-codes.md
+  - Reference:
+      - Python API:
+          - Overview: api.md
+          - reference/client.md
+          - reference/spec.md
+          - reference/publishing.md
+          - reference/torch.md
+          - reference/trainers.md
+          - reference/jax.md
+          - reference/aio.md
+          - reference/errors.md
+      - reference/commands.md
+      - operate/limits.md
+      - glossary.md
+      - repository/CHANGELOG.md
+  - Internals:
+      - internals/architecture.md
+      - internals/payload.md
+      - internals/flow-control.md
+      - internals/reads.md
+      - internals/membership.md
+      - internals/placement.md
+      - internals/divergence.md
+      - invariants.md
+      - formats.md
+      - testing.md
+      - internals/extending.md
+      - Decision records: adr/README.md
+      - repository/CONTRIBUTING.md
