@@ -1,4 +1,7 @@
-"""A parameter server that cannot lose a step; `paramserver.connect()` is the front door."""
+"""Fault-tolerant data-parallel training on Raft-replicated parameter servers.
+
+Start with `paramserver.connect()`, or with `paramserver.torch.DistributedOptimizer` in a PyTorch script.
+"""
 
 from importlib import import_module
 

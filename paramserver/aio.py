@@ -1,4 +1,4 @@
-"""The client for code that runs on asyncio: `async with aio.connect(...)`; same names as `paramserver`, awaited."""
+"""The asyncio client. It has the same names and arguments as `paramserver`, and its calls are awaited."""
 
 from paramserver.worker.aio import Client as Client
 from paramserver.worker.aio import Connecting as Connecting

@@ -1,32 +1,31 @@
-"""What the client raises: `from paramserver.errors import RankTaken`, or `paramserver.errors.RankTaken`.
+"""The exceptions of the client. Import them from `paramserver.errors`, because `paramserver.NonFinite` is a policy.
 
-Here alone, for `paramserver.NonFinite` is a policy of models and no error.
+```text
+ParameterServerError
+├── InvalidArgument
+│   ├── NonFinite
+│   └── NormTooLarge
+├── NotFound
+├── SpecMismatch
+├── FailedPrecondition
+│   ├── RankTaken
+│   ├── Gone
+│   └── StepPassed
+├── Unavailable
+│   └── ResourceExhausted
+├── DeviceFailed
+│   └── DeviceOutOfMemory
+├── OutcomeUnknown
+├── DeadlineExceeded
+├── Cancelled
+├── Closed
+├── Forked
+├── SessionFileError
+├── CheckpointError
+└── ProtocolError
+```
 
-ParameterServerError           code, cause, hint, retryable
-├── InvalidArgument            what the caller passed cannot be right; nothing was sent
-│   ├── NonFinite              a gradient holds NaN or Inf and the model's policy is to reject it
-│   └── NormTooLarge           a gradient is longer than this handle was told to let pass
-├── NotFound                   no such model
-├── SpecMismatch               the name exists with another spec (`found`, `asked`)
-├── FailedPrecondition         not in this state
-│   ├── RankTaken              somebody else holds the rank (`holder`, `lease_ends_ms`)
-│   ├── Gone                   the version that was asked for is no longer kept
-│   └── StepPassed             the model went on without this rank's step
-├── Unavailable                no server answers, or no quorum; safe to try again
-│   └── ResourceExhausted      a server is at a limit (disk, memory, waiters); safe to try again later
-├── DeviceFailed               a GPU: CUDA error, device lost; the process has to start again
-│   └── DeviceOutOfMemory      of the GPU, or of page-locked memory; the device works on
-├── OutcomeUnknown             a step was given up before every block was acknowledged (`step`, `blocks`)
-├── DeadlineExceeded           the call's budget is used up; `why` says what it was waiting for
-├── Cancelled                  the handle was closed while the call ran
-├── Closed                     a call after close()
-├── Forked                     a handle used in a process that forked from the one that made it
-├── SessionFileError           the session file is locked, readable by others, damaged or of another cluster
-├── CheckpointError            the file is none, damaged, of a newer version, or does not fit; nothing was changed
-└── ProtocolError              an answer that no server of this version gives
-
-Every one is one line of cause and one of hint. `retryable` says whether the same call may be made again as it is; a
-push that ended with DeadlineExceeded is *not lost*: its step goes on with `Model.wait()`.
+A push that raises `DeadlineExceeded` is not lost: `Model.wait()` continues its step.
 """
 
 from __future__ import annotations
@@ -44,8 +43,14 @@ CHARACTERS_MAX = 4000
 
 
 class ParameterServerError(Exception):
-    """Root of the tree. `code` is the gRPC status name, `cause` one line, `hint` what to do about it, `retryable`
-    whether the same call may be made again as it is."""
+    """The base class of all errors of the client.
+
+    Attributes:
+        code: The name of the gRPC status code.
+        cause: One line that describes what failed.
+        hint: One line that describes what to do. It may be empty.
+        retryable: Whether you may repeat the same call unchanged.
+    """
 
     code = "UNKNOWN"
     retryable = False
@@ -58,13 +63,20 @@ class ParameterServerError(Exception):
 
 
 class InvalidArgument(ParameterServerError):
-    """What the caller passed cannot be right; the cause names it, what was expected and what came. Nothing was sent."""
+    """An argument is invalid, and nothing was sent. The message names the expected and the received value."""
 
     code = "INVALID_ARGUMENT"
 
 
 class NonFinite(InvalidArgument):
-    """`tensor` and `step` say where; nothing of the step was sent if this rank noticed it itself."""
+    """A gradient contains NaN or infinity, and the model's policy is to reject it.
+
+    If this rank detected the value itself, it sent nothing of the step.
+
+    Attributes:
+        tensor: The name of the tensor.
+        step: The step of the gradient.
+    """
 
     def __init__(self, cause: str, hint: str = "", *, tensor: str = "", step: int = 0) -> None:
         super().__init__(cause, hint)
@@ -73,7 +85,13 @@ class NonFinite(InvalidArgument):
 
 
 class NormTooLarge(InvalidArgument):
-    """`norm` is the gradient's, `bound` what this handle lets pass (`reject_norm`); nothing of the step was sent."""
+    """A gradient's norm exceeds `reject_norm`. Nothing of the step was sent.
+
+    Attributes:
+        norm: The norm of the gradient.
+        bound: The value of `reject_norm`.
+        step: The step of the gradient.
+    """
 
     def __init__(self, cause: str, hint: str = "", *, norm: float = 0.0, bound: float = 0.0, step: int = 0) -> None:
         super().__init__(cause, hint)
@@ -83,13 +101,18 @@ class NormTooLarge(InvalidArgument):
 
 
 class NotFound(ParameterServerError):
-    """No model of that name."""
+    """No model has that name."""
 
     code = "NOT_FOUND"
 
 
 class SpecMismatch(ParameterServerError):
-    """`found` is the spec that the model has, `asked` the one of this call; the cause says where they differ."""
+    """A model of that name exists with a different spec. The message lists the differences.
+
+    Attributes:
+        found: The spec of the existing model.
+        asked: The spec that this call requested.
+    """
 
     code = "ALREADY_EXISTS"
 
@@ -102,13 +125,18 @@ class SpecMismatch(ParameterServerError):
 
 
 class FailedPrecondition(ParameterServerError):
-    """Right in itself, but not in this state."""
+    """The call is invalid in the current state."""
 
     code = "FAILED_PRECONDITION"
 
 
 class RankTaken(FailedPrecondition):
-    """`holder` names the session that has the rank; its lease ends in `lease_ends_ms` unless it is renewed."""
+    """Another session holds the rank.
+
+    Attributes:
+        holder: The name of that session.
+        lease_ends_ms: Milliseconds until its lease expires, unless the session renews it.
+    """
 
     def __init__(self, cause: str, hint: str = "", *, holder: str = "", lease_ends_ms: int = 0) -> None:
         super().__init__(cause, hint)
@@ -117,7 +145,11 @@ class RankTaken(FailedPrecondition):
 
 
 class Gone(FailedPrecondition):
-    """The version is no longer kept; `version` is the current one where the server said so."""
+    """The servers no longer keep the requested version.
+
+    Attributes:
+        version: The current version, if the server reported it.
+    """
 
     def __init__(self, cause: str, hint: str = "", *, version: int = 0) -> None:
         super().__init__(cause, hint)
@@ -125,38 +157,47 @@ class Gone(FailedPrecondition):
 
 
 class StepPassed(FailedPrecondition):
-    """The model went on without this rank's step: somebody else pushed it."""
+    """The model advanced without this handle's gradient, because another worker pushed the step."""
 
 
 class Unavailable(ParameterServerError):
-    """No server answers, or no quorum."""
+    """No server responds, or a Raft group has no quorum. It is safe to retry."""
 
     code = "UNAVAILABLE"
     retryable = True
 
 
 class ResourceExhausted(Unavailable):
-    """A server is at a limit: disk, memory, waiters."""
+    """A server has reached a limit, such as disk space, memory or waiting calls."""
 
     code = "RESOURCE_EXHAUSTED"
 
 
 class DeviceFailed(ParameterServerError):
-    """A GPU refused or is gone. No step is sent in part for it: a gradient is sent when all of it is in host memory."""
+    """A CUDA call failed or the GPU was lost. Restart the process.
+
+    The failure never causes a partial step, because a gradient is sent only when all of it is in host memory.
+    """
 
     code = "INTERNAL"
 
 
 class DeviceOutOfMemory(DeviceFailed):
-    """Of the device, or page-locked memory of the host. The device works on; the same step may be computed again."""
+    """The GPU or page-locked host memory is full. The device still works, so you can compute the step again."""
 
     code = "RESOURCE_EXHAUSTED"
     retryable = True
 
 
 class OutcomeUnknown(ParameterServerError):
-    """`step` was given up with `blocks` not acknowledged: each of them was applied, will be, or never will. Whatever it
-    is, the model's own count of steps knows: open the model again, and compute `Model.step`."""
+    """A step was abandoned before the servers acknowledged every block, so it may or may not have been applied.
+
+    Open the model again and compute `Model.step`.
+
+    Attributes:
+        step: The abandoned step.
+        blocks: The blocks that were not acknowledged.
+    """
 
     code = "UNKNOWN"
 
@@ -167,7 +208,11 @@ class OutcomeUnknown(ParameterServerError):
 
 
 class DeadlineExceeded(ParameterServerError):
-    """The call's budget is used up; `why` says what it was waiting for."""
+    """The call timed out.
+
+    Attributes:
+        why: What the call was waiting for.
+    """
 
     code = "DEADLINE_EXCEEDED"
     retryable = True
@@ -178,38 +223,38 @@ class DeadlineExceeded(ParameterServerError):
 
 
 class Cancelled(ParameterServerError):
-    """The handle was closed while the call ran."""
+    """The handle was closed while the call was running."""
 
     code = "CANCELLED"
     retryable = True
 
 
 class Closed(ParameterServerError):
-    """A call after `close()`."""
+    """The client or model was used after `close()`."""
 
     code = "FAILED_PRECONDITION"
 
 
 class Forked(ParameterServerError):
-    """A handle used in a process that forked from the one that made it."""
+    """A client or model was used in a forked child process. Connect again in the child."""
 
     code = "FAILED_PRECONDITION"
 
 
 class SessionFileError(ParameterServerError):
-    """The session file is locked, readable by others, damaged, or of another cluster."""
+    """The session file is locked, readable by other users, corrupt, or belongs to another cluster."""
 
     code = "FAILED_PRECONDITION"
 
 
 class CheckpointError(ParameterServerError):
-    """A file could not be written, or is not what a checkpoint of this version is; what was there is as it was."""
+    """A checkpoint could not be written, or a file is not a valid checkpoint of this version. Nothing was changed."""
 
     code = "FAILED_PRECONDITION"
 
 
 class ProtocolError(ParameterServerError):
-    """An answer that no server of this version gives."""
+    """A server sent a response that no server of this version sends."""
 
     code = "INTERNAL"
 

@@ -1,4 +1,4 @@
-"""Training code in JAX: pytrees in and out, `optimizer` in optax's manner; needs `pip install 'paramserver[jax]'`."""
+"""An optax-style optimizer for JAX pytrees. It needs `pip install 'paramserver[jax]'`."""
 
 from paramserver.worker.jax import Optimizer as Optimizer
 from paramserver.worker.jax import State as State

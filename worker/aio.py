@@ -66,17 +66,21 @@ def connect(
     tls: Tls | None = None,
     network: Callable[[], Network] = GrpcNetwork,
 ) -> Connecting:
-    """`paramserver.connect`: `async with connect(...) as client`, or `client = await connect(...)`.
+    """Connect to a cluster, with the arguments of [`paramserver.connect`][].
 
-    Raises InvalidArgument at once; Unavailable, SessionFileError, and InvalidArgument for servers of different
-    clusters, when it is awaited."""
+    Returns:
+        An object to await, or to enter with `async with`.
+
+    Raises:
+        InvalidArgument: An argument is invalid. Awaiting the result raises the other errors of `paramserver.connect`.
+    """
     servers, session_file = from_environment(servers, session_file)
     client = blocking.client_of(servers, name, timeout, pull_policy, zone, transport, tls, network)
     return Connecting(client, session_file)
 
 
 class Connecting:
-    """What `connect` returns. Await it, or enter it with `async with`, once."""
+    """The result of `connect`. Await it or enter it with `async with`, once."""
 
     def __init__(self, client: blocking.Client, session_file: SessionPlace) -> None:
         self._client = client
@@ -106,47 +110,64 @@ class Connecting:
 
 
 class Client:
-    """`paramserver.Client`, awaited. Made by `connect`; an async context manager."""
+    """The asyncio version of [`paramserver.Client`][], as returned by `connect`.
+
+    The client's own thread does the work, so any event loop can await its calls. Gradients are checked and copied on
+    the calling thread.
+
+    Examples:
+        ```python
+        async with paramserver.aio.connect("127.0.0.1:7101") as client:
+            model = await client.model("demo", initial, optimizer=paramserver.sgd(0.1), rank=0, initial=initial)
+            weights = await model.push_pull(gradients, step=model.step)
+        ```
+    """
 
     def __init__(self, client: blocking.Client) -> None:
         self._client = client
 
     @property
     def name(self) -> str:
-        """How servers name this client."""
+        """The client's name in status output and errors."""
         return self._client.name
 
     @property
     def timeout(self) -> float:
-        """Seconds; the default of every call."""
+        """The default timeout of every call, in seconds."""
         return self._client.timeout
 
     @property
     def cluster(self) -> str:
-        """The cluster's id, hexadecimal."""
+        """The cluster ID, in hexadecimal."""
         return self._client.cluster
 
     @property
     def nodes(self) -> dict[int, str]:
-        """Node -> address."""
+        """The address of each node, by node ID."""
         return self._client.nodes
 
     @property
     def zones(self) -> dict[int, str]:
-        """Node -> the zone it was started with, of those that have one and have said so."""
+        """The zone of each node that has reported one, by node ID."""
         return self._client.zones
 
     @property
     def session_file(self) -> str:
-        """Where the session is kept; empty when it ends with the process."""
+        """The path of the session file, or an empty string if there is none."""
         return self._client.session_file
 
     def leaders(self) -> dict[int, Route]:
-        """Group -> who leads it, as far as this client knows. Raises Forked."""
+        """Return the last known leader of each Raft group.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.leaders`][].
+        """
         return self._client.leaders()
 
     async def unreachable(self) -> dict[int, str]:
-        """Node -> why, for nodes to which no connection stands. Raises Closed, Forked."""
+        """Return the unreachable nodes, each with the reason.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.unreachable`][].
+        """
         return await settled(self._client._start_unreachable())
 
     async def model(
@@ -173,8 +194,10 @@ class Client:
         buffers: Collection[str] | None = None,
         max_grad_norm: float | None = None,
     ) -> Model:
-        """`paramserver.Client.model`, awaited: shapes, units and errors are the same. Raises SpecMismatch, NotFound,
-        RankTaken, InvalidArgument, DeadlineExceeded, Closed, Forked."""
+        """Open or create a model with tensors of the given shapes, and claim a rank.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.model`][].
+        """
         given = given_fields(
             optimizer=optimizer,
             ranks=ranks,
@@ -193,15 +216,24 @@ class Client:
         return Model(await settled(opening))
 
     async def models(self, *, timeout: float | None = None) -> list[ModelSummary]:
-        """The cluster's models, by name. Raises Unavailable, DeadlineExceeded, Closed, Forked."""
+        """List the cluster's models.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.models`][].
+        """
         return await settled(self._client._start_models(timeout))
 
     async def describe(self, name: str, *, timeout: float | None = None) -> Description:
-        """A model as group 0 knows it, without opening it. Raises NotFound, DeadlineExceeded, Closed, Forked."""
+        """Describe a model without opening it.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.describe`][].
+        """
         return await settled(self._client._start_describe(name, timeout))
 
     async def rounds(self, name: str, *, timeout: float | None = None) -> list[Round]:
-        """`paramserver.Client.rounds`, awaited. Raises NotFound, DeadlineExceeded, Closed, Forked."""
+        """List the latest rounds of a model.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.rounds`][].
+        """
         return await settled(self._client._start_rounds(name, timeout))
 
     async def save(
@@ -214,7 +246,10 @@ class Client:
         progress: Progress | None = None,
         weights_only: bool = False,
     ) -> Saved:
-        """`paramserver.Client.save`, awaited. Raises what that does."""
+        """Save a checkpoint while training continues.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.save`][].
+        """
         return await settled(self._client._start_save(name, path, step, timeout, progress, weights_only))
 
     async def load(
@@ -225,16 +260,24 @@ class Client:
         timeout: float = LOAD_TIMEOUT_S,
         progress: Progress | None = None,
     ) -> Loaded:
-        """`paramserver.Client.load`, awaited. Raises what that does."""
+        """Load a checkpoint.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.load`][].
+        """
         return await settled(self._client._start_load(path, name, timeout, progress))
 
     async def delete(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
-        """`paramserver.Client.delete`, awaited. Raises NotFound, FailedPrecondition, DeadlineExceeded, Closed,
-        Forked."""
+        """Delete a model.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.delete`][].
+        """
         await settled(self._client._start_delete(name, force, timeout))
 
     async def close(self, *, release: bool = True) -> None:
-        """Close all models and the connection. Raises nothing."""
+        """Close all models and the connection.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.close`][].
+        """
         await _in_thread(lambda: self._client.close(release=release))
 
     async def __aenter__(self) -> Client:
@@ -247,49 +290,56 @@ class Client:
 
 
 class Model:
-    """`paramserver.Model`, awaited. Made by `Client.model`; an async context manager. One task at a time."""
+    """The asyncio version of [`paramserver.Model`][]. Only one task at a time may use it.
+
+    A cancelled call returns only after its work has stopped, so you can reuse its buffers. A cancelled `push` or
+    `push_pull` pauses its step instead. Continue it with `await model.wait()`, and do not change the gradient buffer
+    until then.
+    """
 
     def __init__(self, model: BlockingModel) -> None:
         self._model = model
 
     @property
     def name(self) -> str:
-        """Of the model."""
+        """The model's name."""
         return self._model.name
 
     @property
     def spec(self) -> ModelSpec:
-        """Tensors (name, shape, float32), optimizer, ranks and policies."""
+        """The model's tensors, optimizer, number of ranks and policies."""
         return self._model.spec
 
     @property
     def rank(self) -> int | None:
-        """The rank that this handle pushes as; None: it only pulls."""
+        """The rank that this handle pushes as, or None if it only pulls."""
         return self._model.rank
 
     @property
     def step(self) -> int:
-        """The next step to compute. Raises Forked."""
+        """The next step to compute and push."""
         return self._model.step
 
     def steps(self, until: int) -> Iterator[int]:
-        """The steps to compute until the model has made `until`; an ordinary `for`. It warns where there are none.
-        Raises Forked."""
+        """Iterate over the remaining steps with an ordinary `for`.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.steps`][].
+        """
         return self._model.steps(until)
 
     @property
     def groups(self) -> tuple[int, ...]:
-        """The groups that hold this model's blocks."""
+        """The Raft groups that store this model's blocks."""
         return self._model.groups
 
     @property
     def codec(self) -> Codec | GradientCodec:
-        """Of the gradients that this handle pushes."""
+        """The encoding of the gradients that this handle pushes."""
         return self._model.codec
 
     @property
     def weights_codec(self) -> Codec:
-        """Of the weights that come to this handle."""
+        """The encoding of the weights that this handle receives."""
         return self._model.weights_codec
 
     @property
@@ -334,13 +384,18 @@ class Model:
         timeout: float | None = None,
         out: Mapping[str, Any] | None = None,
     ) -> Tensors | None:
-        """`paramserver.Model.pull`, awaited: name -> float32 array of the tensor's shape. Raises Gone,
-        DeadlineExceeded, InvalidArgument, Closed, Forked."""
+        """Read the weights, as a float32 array of each tensor's shape.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.pull`][].
+        """
         model = self._model
         return await settled(model._start_pull(tensors, version, min_version, consistency, if_newer_than, timeout, out))
 
     def buffer(self) -> Tensors:
-        """Arrays to write gradients into: name -> float32 array of the tensor's shape. Raises Closed, Forked."""
+        """Allocate a gradient array of each tensor's shape.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.buffer`][].
+        """
         return self._model.buffer()
 
     async def push_pull(
@@ -354,8 +409,10 @@ class Model:
         hyperparameters: Hyperparameters | None = None,
         buffers: Mapping[str, Any] | None = None,
     ) -> Tensors:
-        """`paramserver.Model.push_pull`, and the weights after the step: name -> float32 array of the tensor's shape.
-        Raises what that raises, and what its future ends with."""
+        """Push an array of each tensor's shape, and return the updated weights.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.push_pull`][].
+        """
         return await settled(
             self._model.push_pull(
                 gradients,
@@ -378,7 +435,10 @@ class Model:
         hyperparameters: Hyperparameters | None = None,
         buffers: Mapping[str, Any] | None = None,
     ) -> Pushed:
-        """`paramserver.Model.push`, awaited. Raises what that raises, and what its future ends with."""
+        """Push a gradient without requesting the weights.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.push`][].
+        """
         return await settled(
             self._model.push(
                 gradients, step=step, partial=partial, timeout=timeout, hyperparameters=hyperparameters, buffers=buffers
@@ -392,12 +452,17 @@ class Model:
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
     ) -> Handover:
-        """`paramserver.Model.begin`, awaited: a step that takes its gradients, arrays of the tensors' shapes, one by
-        one. Raises what that raises."""
+        """Begin a step that takes its gradients tensor by tensor.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.begin`][].
+        """
         return Handover(await settled(self._model._start_begin(step, out, hyperparameters)))
 
     async def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
-        """`paramserver.Model.gather`, awaited. Raises what that raises."""
+        """Exchange a small value with the other ranks.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.gather`][].
+        """
         return await settled(self._model._start_gather(value, step, key, timeout))
 
     @property
@@ -411,56 +476,82 @@ class Model:
         return self._model.skipped
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
-        """`paramserver.Model.accumulate`: arrays of the tensors' shapes are added up; nothing is awaited. Raises
-        InvalidArgument, FailedPrecondition, Closed, Forked."""
+        """Add an array of each tensor's shape to a local sum.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.accumulate`][].
+        """
         return self._model.accumulate(gradients, weight=weight)
 
     def discard(self) -> None:
-        """Forget what was accumulated. Raises Closed, Forked."""
+        """Discard the accumulated gradients.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.discard`][].
+        """
         self._model.discard()
 
     async def wait(self, timeout: float | None = None) -> Tensors:
-        """`paramserver.Model.wait`, awaited: name -> float32 array of the tensor's shape; goes on with a step that was
-        cancelled, or ran out of time. Raises FailedPrecondition, and what the futures of `push_pull` raise."""
+        """Continue a step that was cancelled or timed out, and return an array of each tensor's shape.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.wait`][].
+        """
         return await settled(self._model.resume(timeout=timeout))
 
     @property
     def round(self) -> int:
-        """The round that the weights given last are for. Raises Forked."""
+        """The round of the weights that were returned last."""
         return self._model.round
 
     def rounds(self, until: int) -> Iterator[int]:
-        """The rounds to contribute to until the model has made `until`; an ordinary `for`. It warns where there are
-        none. Raises Forked."""
+        """Iterate over the remaining rounds with an ordinary `for`.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.rounds`][].
+        """
         return self._model.rounds(until)
 
     async def join(self, *, timeout: float | None = None) -> Tensors:
-        """`paramserver.Model.join`, awaited: the newest weights. Raises what that does."""
+        """Join the rounds and return the newest weights.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.join`][].
+        """
         return await settled(self._model._start_join(timeout))
 
     async def contribute(
         self, delta: Mapping[str, Any], *, weight: int = 1, of_round: int | None = None, timeout: float | None = None
     ) -> Contributed:
-        """`paramserver.Model.contribute`, awaited. Raises what that raises, and what its future ends with."""
+        """Contribute a pseudo-gradient to a round.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.contribute`][].
+        """
         return await settled(self._model.contribute(delta, weight=weight, of_round=of_round, timeout=timeout))
 
     async def leave(self, *, timeout: float | None = None) -> None:
-        """`paramserver.Model.leave`, awaited. Raises what that does."""
+        """Leave the rounds.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.leave`][].
+        """
         await settled(self._model._start_leave(timeout))
 
     def why(self) -> str:
-        """What the step in flight waits for, in one line. Raises Closed, Forked."""
+        """Describe what the step in flight is waiting for.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.why`][].
+        """
         return self._model.why()
 
     async def absent_ranks(self, timeout: float | None = None) -> list[int]:
-        """Ranks that no worker holds now. Raises Unavailable, DeadlineExceeded, Closed, Forked."""
+        """List the ranks that no worker holds.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.absent_ranks`][].
+        """
         return await settled(self._model.absent_ranks(timeout))
 
     async def set_learning_rate(
         self, value: float, from_step: int | None = None, *, timeout: float | None = None
     ) -> int:
-        """`paramserver.Model.set_learning_rate`, awaited: the step from which it holds. Raises InvalidArgument,
-        FailedPrecondition, NotFound, DeadlineExceeded, Closed, Forked."""
+        """Change the learning rate, and return the first step that uses it.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.set_learning_rate`][].
+        """
         return await settled(self._model._start_set_learning_rate(value, from_step, timeout))
 
     async def save(
@@ -472,11 +563,17 @@ class Model:
         progress: Progress | None = None,
         weights_only: bool = False,
     ) -> Saved:
-        """`paramserver.Client.save` of this model, awaited. Raises what that does."""
+        """Save a checkpoint of this model.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.save`][].
+        """
         return await settled(self._model._start_save(path, step, timeout, progress, weights_only))
 
     async def close(self, *, release: bool = True) -> None:
-        """Let go of the rank and the streams. Raises nothing."""
+        """Close the handle.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.close`][].
+        """
         await _in_thread(lambda: self._model.close(release=release))
 
     async def __aenter__(self) -> Model:
@@ -489,7 +586,7 @@ class Model:
 
 
 class Handover:
-    """`paramserver.Handover`, whose end is awaited. Made by `Model.begin`."""
+    """The asyncio version of [`paramserver.Handover`][], as returned by `Model.begin`."""
 
     def __init__(self, handover: BlockingHandover) -> None:
         self._handover = handover
@@ -501,28 +598,33 @@ class Handover:
 
     @property
     def buffer(self) -> Tensors:
-        """name -> float32 array of the tensor's shape: `put(name)` takes what was written here."""
+        """A float32 array of each tensor's shape, by name. `put(name)` submits what you wrote here."""
         return self._handover.buffer
 
     @property
     def streamed(self) -> bool:
-        """Blocks are sent as they are whole; else all of them when `finish` is called."""
+        """Whether each block is sent as soon as it is complete. Otherwise `finish` sends all blocks."""
         return self._handover.streamed
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """Tensors that were not put yet, in the model's order."""
+        """The tensors that have not been put yet, in the model's order."""
         return self._handover.missing
 
     def put(self, name: str, gradient: Any = None) -> None:
-        """`paramserver.Handover.put`: an array of the tensor's shape; nothing is awaited. Raises what that raises."""
+        """Submit one tensor's final gradient.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Handover.put`][].
+        """
         self._handover.put(name, gradient)
 
     async def finish(
         self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None
     ) -> Tensors:
-        """`paramserver.Handover.finish`, and the weights after the step: name -> float32 array of the tensor's shape.
-        Cancelled, it goes on with `Model.wait`. Raises what that raises, and what its future ends with."""
+        """Finish the step and return the updated weights. After a cancellation, `Model.wait` continues the step.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Handover.finish`][].
+        """
         return await settled(self._handover.finish(partial=partial, timeout=timeout, buffers=buffers))
 
 

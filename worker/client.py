@@ -78,27 +78,33 @@ def connect(
 ) -> Client:
     """Connect to a cluster.
 
-    servers: "host:port,host:port,..." or a list. One that answers is enough: the client learns the others from it.
-        None: the environment's PARAMSERVER_SERVERS, and PARAMSERVER_SESSION for `session_file`, as `paramserver launch`
-        sets them.
-    name: what servers call this client when they mention it to others; None: host and process id.
-    timeout: seconds, up to a day: for this call, and the default for every call on the client.
-    session_file: where the session is kept, so that the same program, started again, has its rank back at once. A path,
-        or a function that returns one for the cluster's id (hexadecimal). None: the session ends with the process. If
-        the cluster was created anew since, a path is refused; with a function a new session begins.
-    pull_policy: which replica a pull asks: "least_outstanding" (the one with the fewest bytes still to send to this
-        client), "round_robin", "nearest" (servers of the same zone first), "leader". All replicas have the same bits.
-        If one is behind, slow or gone, another is asked.
-    zone: the zone of this client: the label that servers near it were started with (--zone).
-    transport: how gradients and weights are sent. "auto": on connections of their own, which is faster, if the servers
-        offer them and they can be reached; "grpc": always over gRPC. None: the environment's PARAMSERVER_TRANSPORT,
-        else "auto".
-    tls: the files of this client's certificate, and of the CA that it shares with the servers. None: the environment's
-        PARAMSERVER_TLS_CA, PARAMSERVER_TLS_CERT and PARAMSERVER_TLS_KEY, else plain text.
-    network: for tests.
+    Args:
+        servers: `"host:port,host:port,..."` or a list. One reachable server is enough, because the client discovers the
+            others. If None, the client reads `PARAMSERVER_SERVERS`, and `PARAMSERVER_SESSION` for `session_file`.
+            `paramserver launch` sets both.
+        name: The client's name in status output and errors. The default is the host name and process ID.
+        timeout: Seconds, up to one day. It applies to this call and is the default for all calls on the client.
+        session_file: A file that stores the session, so that a restarted program regains its rank immediately. Pass a
+            path, or a function that maps the hexadecimal cluster ID to a path. If the cluster was recreated, a path
+            raises an error and a function starts a new session. If None, the session ends with the process.
+        pull_policy: Which replica serves a pull: `"least_outstanding"` (the one with the fewest bytes left to send to
+            this client), `"round_robin"`, `"nearest"` (servers in `zone` first) or `"leader"`. If a replica is behind,
+            slow or down, the client tries another.
+        zone: The `--zone` label of the servers near this client.
+        transport: With `"auto"`, gradients and weights use the faster data connections if the servers offer them and
+            they are reachable. With `"grpc"`, they always use gRPC. The default is `PARAMSERVER_TRANSPORT`, or
+            `"auto"`.
+        tls: Certificates for mutual TLS. The default is `PARAMSERVER_TLS_CA`, `PARAMSERVER_TLS_CERT` and
+            `PARAMSERVER_TLS_KEY`, or plain text if they are not set.
+        network: Replaces the network in tests.
 
-    Returns a context manager, which closes the client at its end. Raises InvalidArgument (also when the servers belong
-    to different clusters; it says which to which), Unavailable (no server answered in time), SessionFileError.
+    Returns:
+        The client, which is also a context manager.
+
+    Raises:
+        InvalidArgument: An argument is invalid, or the servers belong to different clusters.
+        Unavailable: No server responded in time.
+        SessionFileError: The session file cannot be used.
     """
     servers, session_file = from_environment(servers, session_file)
     client = client_of(servers, name, timeout, pull_policy, zone, transport, tls, network)
@@ -133,8 +139,19 @@ def client_of(
 
 
 class Client(ModelAdmin):
-    """A connection to a cluster. Made by `connect`; a context manager. Its models may be used in several threads, but
-    each model in only one at a time."""
+    """A connection to a cluster, as returned by `connect`. Use it as a context manager.
+
+    Several threads may share a client, but only one thread at a time may use each model. Calls raise `Closed` after
+    `close()`, and `Forked` in a forked child process.
+
+    Examples:
+        ```python
+        with paramserver.connect("127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103") as client:
+            initial = {"w": np.zeros((64, 10), np.float32)}
+            model = client.model("demo", initial, optimizer=paramserver.sgd(0.1), rank=0, initial=initial)
+            client.save("demo", "demo.npz")
+        ```
+    """
 
     def __init__(
         self,
@@ -220,7 +237,7 @@ class Client(ModelAdmin):
 
     @property
     def timeout(self) -> float:
-        """Seconds: the default of every call. May be set."""
+        """The default timeout of every call, in seconds. You can assign to it."""
         return self._calls.timeout_s
 
     @timeout.setter
@@ -230,32 +247,40 @@ class Client(ModelAdmin):
 
     @property
     def cluster(self) -> str:
-        """The cluster's id, hexadecimal."""
+        """The cluster ID, in hexadecimal."""
         return self._cluster.identity.hex()
 
     @property
     def nodes(self) -> dict[int, str]:
-        """Node -> address."""
+        """The address of each node, by node ID."""
         return {node.node: node.address for node in self._cluster.nodes.values()}
 
     @property
     def zones(self) -> dict[int, str]:
-        """Node -> the zone it was started with, for nodes that have one and have reported it."""
+        """The zone of each node that has reported one, by node ID."""
         known = self._cluster.zones
         return {node.node: known[node.address] for node in self._cluster.nodes.values() if node.address in known}
 
     @property
     def session_file(self) -> str:
-        """Where the session is kept; empty if it ends with the process."""
+        """The path of the session file, or an empty string if there is none."""
         return str(self._file.path) if self._file is not None else ""
 
     def leaders(self) -> dict[int, Route]:
-        """Group -> its leader, as far as this client knows (group 0: the catalogue). Asks no server. Raises Forked."""
+        """Return the last known leader of each Raft group, without contacting a server.
+
+        Raises:
+            Forked: The process was forked.
+        """
         self._calls.check_process()
         return self._routes.known()
 
     def unreachable(self) -> dict[int, str]:
-        """Node -> why, for nodes without a connection. Raises Closed, Forked."""
+        """Return the nodes to which the client has no connection, each with the reason.
+
+        Raises:
+            Closed: The client is closed.
+        """
         return self._calls.result(self._start_unreachable())
 
     def _start_unreachable(self) -> Future[dict[int, str]]:
@@ -288,34 +313,42 @@ class Client(ModelAdmin):
         buffers: Collection[str] | None = None,
         max_grad_norm: float | None = None,
     ) -> Model:
-        """Open a model, and take a rank of it. Creates the model if there is none of that name; the same call again
-        opens the same one.
+        """Open a model and claim a rank. The model is created if it does not exist.
 
-        name: 1 to 200 printable characters; not a path.
-        tensors: a `Spec`. Or name -> shape, or name -> array (only its shape counts), from which a `Spec` is made with
-            `optimizer`, `ranks`, `mode`, `reduction`, `non_finite`, `block_bytes`, `log_codec`, `param_groups` and
-            `buffers`, which it explains. None: the model must exist.
-        rank: the rank that this handle pushes as, from 0; None: it only pulls. "any", where ranks come and go: one that
-            nobody holds.
-        initial: the first weights: name -> array of the tensor's shape, or a function that returns them. It is called
-            on a thread of its own and may take as long as `timeout`. Used once in the model's life, by the first
-            client. Without it the call waits until another client has sent them. If that client fails, the name may be
-            used for a model with another spec.
-        codec: "fp32", "bf16" or "fp16": how this handle's gradients are encoded when they are sent; sums are fp32. For
-            thin links "int8" (a quarter of the bytes) or "topk" (a 32nd), whose errors are added to the next gradient.
-        weights_codec: how weights are encoded when they are sent to this handle; the servers keep fp32. Ranks with the
-            same one compute with the same bits.
-        clip_norm: if this handle's gradient has a greater Euclidean norm, it is scaled down to this before it is sent.
-        reject_norm: if it has a greater one than this, NormTooLarge is raised.
-        frozen: names of tensors that are not trained: this handle takes no gradients of them. If all ranks name the
-            same ones from the first step on, their weights keep their bits.
-        timeout: seconds; None: the client's.
-        max_grad_norm: the servers clip the mean gradient of all ranks to this global norm, which `Model.grad_norm`
-            reports. All ranks must pass the same value. It needs parameter groups; a new model gets one group.
+        [`Spec`][paramserver.Spec] documents the arguments that are not listed here, which describe the model.
 
-        Returns when the model is open and this handle has its rank. Raises SpecMismatch (the model has another spec;
-        the error has both), NotFound, RankTaken (it names the holder and when its lease ends), ResourceExhausted (no
-        rank is free), InvalidArgument, DeadlineExceeded, Closed, Forked."""
+        Args:
+            name: 1 to 200 printable characters. It is not a path.
+            tensors: A `Spec`, or a mapping from names to shapes or to arrays of those shapes. If None, the model must
+                exist.
+            rank: The rank that this handle pushes as, from 0. In elastic training, `"any"` claims a free rank. If None,
+                the handle can only pull.
+            initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
+                within `timeout`. Only the first client's values are used. If None, the call waits until another client
+                has sent them. If that client fails, the name becomes free for another spec.
+            codec: The encoding of this handle's gradients: `"fp32"`, `"bf16"`, `"fp16"`, or the lossy `"int8"` and
+                `"topk"`, which use error feedback. The servers sum in float32.
+            weights_codec: The encoding of the weights that this handle receives. The servers keep float32.
+            clip_norm: Scale this rank's gradient down to this Euclidean norm before sending it.
+            reject_norm: Raise `NormTooLarge` if the norm of this rank's gradient is greater.
+            frozen: Names of tensors for which this handle pushes no gradients. Their weights never change if all ranks
+                freeze them from the first step.
+            timeout: Seconds. The default is the client's timeout.
+            max_grad_norm: The servers clip the mean gradient of all ranks to this global norm, and `Model.grad_norm`
+                reports the norm. All ranks must pass the same value. It needs parameter groups, so a new model gets one
+                group.
+
+        Returns:
+            A handle, once the model has its initial weights and the rank is claimed.
+
+        Raises:
+            SpecMismatch: The model exists with a different spec.
+            NotFound: `tensors` is None and the model does not exist.
+            RankTaken: Another session holds the rank.
+            ResourceExhausted: No rank is free.
+            InvalidArgument: An argument is invalid.
+            DeadlineExceeded: The call timed out.
+        """
         given = given_fields(
             optimizer=optimizer,
             ranks=ranks,
@@ -430,9 +463,16 @@ class Client(ModelAdmin):
     # --- the end
 
     def close(self, *, release: bool = True) -> None:
-        """Close all models and the connection. `release`: free their ranks at once; otherwise they are free when their
-        leases end. Steps in flight end with OutcomeUnknown. A second call does nothing, nor does a call in a forked
-        child. Raises FailedPrecondition in a callback of this client."""
+        """Close all models and the connection. Steps in flight raise `OutcomeUnknown`.
+
+        A second call does nothing, and neither does a call in a forked child.
+
+        Args:
+            release: Release the ranks now. Otherwise they become free when their leases expire.
+
+        Raises:
+            FailedPrecondition: It was called from a callback of this client.
+        """
         if not self._calls.own_process:
             return
         if self._calls.thread.inside:

@@ -26,14 +26,25 @@ class Consistency:
 
 ANY = Consistency()
 LINEARIZABLE = Consistency(linearizable=True)
-"""Each block holds every update that was acknowledged, to anybody, before the call. Costs the replica a round of
-heartbeats with its leader; refused while no leader has a quorum."""
+"""A consistency level at which each block includes every update that was acknowledged before the call.
+
+It costs one round of heartbeats and needs a quorum.
+"""
 
 
 def bounded(age_ms: int) -> Consistency:
-    """Each block holds every update that was acknowledged `age_ms` milliseconds before the call, or later. Mostly
-    answered at once, by any replica; without a quorum until the bound has passed. `Tensors.age_ms` says how old.
-    Raises InvalidArgument for what is no whole number from 1 to a day."""
+    """Return a consistency level with bounded staleness, for `Model.pull`.
+
+    Each block includes every update that was acknowledged `age_ms` milliseconds before the call, or earlier. Any
+    replica usually responds immediately, even without a quorum until the limit has passed. `Tensors.age_ms` reports the
+    actual age.
+
+    Args:
+        age_ms: An integer from 1 to 86,400,000 (one day).
+
+    Raises:
+        InvalidArgument: `age_ms` is not such an integer.
+    """
     if isinstance(age_ms, bool) or not isinstance(age_ms, int) or not 0 < age_ms <= BOUNDED_MS_MAX:
         raise InvalidArgument(f"bounded: age_ms {age_ms!r}", f"expected a whole number from 1 to {BOUNDED_MS_MAX}")
     return Consistency(bounded_ms=age_ms)

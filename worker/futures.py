@@ -22,10 +22,17 @@ GRACE_S = 5.0
 
 
 class Future(Generic[T]):
-    """A call in progress. It ends by itself: with its result, an error, or DeadlineExceeded when its budget is used
-    up. Any thread may wait for it, and several may.
+    """A call in progress, which ends with a result, an error or a timeout.
 
-    Every method raises Forked in a process that forked from the one that made it."""
+    Any number of threads may wait for it. Every method raises `Forked` in a forked child process.
+
+    Examples:
+        ```python
+        future = model.push_pull(gradients)
+        batch = next(batches)  # runs while the step is in flight
+        weights = future.result()
+        ```
+    """
 
     def __init__(
         self, job: Job[T], budget: Budget, what: str, why: Callable[[], str], check: Callable[[], None]
@@ -37,13 +44,18 @@ class Future(Generic[T]):
         self._check = check
 
     def result(self, timeout: float | None = None) -> T:
-        """The result, once it is there.
+        """Wait for the call and return its result.
 
-        timeout: seconds; None: until the call's own budget ends. DeadlineExceeded then, which says what the call is
-            waiting for; the call goes on, and `result()` may be asked again while it is not `done()`.
+        Args:
+            timeout: Seconds to wait. The default is the rest of the call's own timeout. If this wait times out first,
+                the call continues and you can wait again.
 
-        Raises what the call ended with; DeadlineExceeded; Cancelled (the client was closed meanwhile);
-        FailedPrecondition in a callback of this client while the call is not done, for it would wait for itself."""
+        Raises:
+            DeadlineExceeded: The wait or the call timed out. The message names what the call was waiting for.
+            Cancelled: The client was closed.
+            FailedPrecondition: A callback of this client waited for an unfinished call, which would deadlock.
+            ParameterServerError: The call failed with this error.
+        """
         self._check()
         if not self._job.done():
             self._refuse_in_callbacks()
@@ -69,13 +81,19 @@ class Future(Generic[T]):
             )
 
     def done(self) -> bool:
-        """Whether the call has ended, well or not. Returns at once; raises nothing but Forked."""
+        """Return whether the call has succeeded or failed, without waiting. It raises only `Forked`."""
         self._check()
         return self._job.done()
 
     def exception(self, timeout: float | None = None) -> ParameterServerError | None:
-        """The error the call ended with, or None. Waits, for `timeout` seconds, and raises, as `result` does while the
-        call goes on."""
+        """Wait for the call and return its error, or None if it succeeded.
+
+        Args:
+            timeout: Seconds, as in `result`.
+
+        Raises:
+            DeadlineExceeded: The call is still running after `timeout`.
+        """
         self._check()
         try:
             self.result(timeout)
@@ -86,9 +104,14 @@ class Future(Generic[T]):
         return None
 
     def add_done_callback(self, function: Callable[[Future[T]], Any]) -> None:
-        """Call `function(self)` when it is done: on the client's thread for callbacks, one after the other (push_pull
-        and `done()` are fine there, waiting raises FailedPrecondition); or, if it is done already, at once on this
-        thread. What `function` raises is logged and nothing else. Raises nothing but Forked."""
+        """Call `function(self)` when the call is done. This method raises only `Forked`.
+
+        Callbacks run one at a time on the client's callback thread, or immediately on this thread if the call is
+        already done. They may call `push_pull` and `done`, but must not wait.
+
+        Args:
+            function: The callback. Its exceptions are logged and otherwise ignored.
+        """
         self._check()
         self._job.call_back(lambda: function(self))
 

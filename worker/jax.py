@@ -41,11 +41,10 @@ MASTER_HINT = (
 
 
 class State(NamedTuple):
-    """What `init`, `step` and `update` return: a pytree of one number. The optimizer's own state (momentum, moments) is
-    on the servers."""
+    """The optimizer state that your loop holds: a pytree of one number. The moments stay on the servers."""
 
     step: int
-    """The next step to compute; `step` and `update` refuse the state of another one."""
+    """The next step to compute. `step` and `update` reject the state of any other step."""
 
 
 def optimizer(
@@ -57,16 +56,21 @@ def optimizer(
     rank: int | None = None,
     **options: Any,
 ) -> Optimizer:
-    """An optimizer that the servers run for the model of that name. No server is asked before `init`.
+    """Create an optimizer that runs on the servers. It contacts no server until `init`.
 
-    client: what `paramserver.connect` returned.
-    optimizer: such as `paramserver.adam(1e-3)`.
-    rank, ranks: the rank of this process, from 0, and the number of ranks. None: from the environment, as `paramserver
-        launch` and torchrun set it, else 0 of 1.
-    options: as of `Client.model`: reduction, non_finite, block_bytes, log_codec, codec, weights_codec, clip_norm,
-        reject_norm, max_grad_norm, param_groups and frozen (both with names of leaves), timeout (seconds).
+    Args:
+        client: The result of `paramserver.connect`.
+        name: The model's name.
+        optimizer: A server-side optimizer, such as `paramserver.adam(1e-3)`.
+        ranks: The number of ranks. The default comes from `paramserver launch` or torchrun, or is 1.
+        rank: The rank of this process. The default comes from the launcher, or is 0.
+        **options: Arguments of `Client.model`: `reduction`, `non_finite`, `block_bytes`, `log_codec`, `codec`,
+            `weights_codec`, `clip_norm`, `reject_norm`, `max_grad_norm`, `timeout` (in seconds), and `param_groups` and
+            `frozen` with the names of leaves.
 
-    Raises InvalidArgument (an unknown option, a rank that is not a number); `init` raises all other errors."""
+    Raises:
+        InvalidArgument: An option is unknown, or the rank is not a number. `init` raises all other errors.
+    """
     unknown = sorted(set(options) - OPTIONS)
     if unknown:
         raise InvalidArgument(
@@ -82,9 +86,20 @@ OPTIONS = frozenset(inspect.signature(Client.model).parameters) - {
 
 
 class Optimizer:
-    """Made by `optimizer`. It has `init` and `update`, as a GradientTransformation of optax, so that it can be the last
-    part of a chain such as `optax.chain(optax.clip_by_global_norm(1.0), opt)`; and `step`, which returns the servers'
-    own bits. Use it in one thread at a time, outside `jit`, until its client is closed."""
+    """An optax-style optimizer, as returned by `optimizer`. Call it outside `jit`, from one thread at a time.
+
+    `init` and `update` let it be the last element of an `optax.chain`. Prefer `step`, which returns the servers' exact
+    weights.
+
+    Examples:
+        ```python
+        opt = paramserver.jax.optimizer(client, "mine", paramserver.adam(1e-3))
+        state = opt.init(params)
+        params = opt.pull()
+        for step in opt.model.steps(1000):
+            params, state = opt.step(gradient(params, batch(step)), state)
+        ```
+    """
 
     def __init__(self, client: Client, name: str, asked: dict[str, Any]) -> None:
         self._client = client
@@ -96,22 +111,25 @@ class Optimizer:
 
     @property
     def model(self) -> Model:
-        """The `paramserver.Model` that it uses, with `set_learning_rate`, `save`, `counts`, `why`, `close` and the
-        rest. Raises FailedPrecondition before `init`."""
+        """The underlying `paramserver.Model`. Reading it before `init` raises `FailedPrecondition`."""
         if self._model is None:
             raise FailedPrecondition(f"model {self._name!r} is not open yet", "init(params) first")
         return self._model
 
     def init(self, params: Any) -> State:
-        """Open the model, or create it, and take the rank. Returns the state at the model's current step. A second call
-        with parameters of the same names and shapes changes nothing.
+        """Open or create the model, and claim the rank. A second call with the same names and shapes changes nothing.
 
-        params: a pytree of float32 arrays. Those of rank 0 become the model's initial values, once in the model's life;
-            other ranks wait for them. `pull` returns the model's weights. All weights are put on the devices that these
-            arrays are on.
+        Args:
+            params: A pytree of float32 arrays. Those of rank 0 initialize a new model, and other ranks wait for them.
+                Later weights are placed on the devices of these arrays.
 
-        Raises InvalidArgument (it names each leaf that is no float32 array; a tracer: call it outside `jit`), and what
-        `Client.model` raises: SpecMismatch, RankTaken, DeadlineExceeded, Closed, Forked."""
+        Returns:
+            The state at the model's current step. Call `pull` for the weights.
+
+        Raises:
+            InvalidArgument: A leaf is not a float32 array, or the call is inside `jit`.
+            ParameterServerError: Any error of `Client.model`.
+        """
         form = _Form.of(params, "init")
         if self._model is not None:
             if form.shapes != self._form.shapes:
@@ -127,10 +145,18 @@ class Optimizer:
         return State(self._model.step)
 
     def pull(self, *, timeout: float | None = None) -> Any:
-        """The model's weights for the next step, as a pytree like that of `init`: float32 arrays of its shapes.
+        """Read the weights for the next step.
 
-        timeout: seconds; None: the client's. Raises FailedPrecondition (no `init`), DeadlineExceeded, Closed,
-        Forked."""
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            A pytree with the structure and shapes given to `init`.
+
+        Raises:
+            FailedPrecondition: `init` was not called.
+            DeadlineExceeded: The call timed out.
+        """
         return self._form_of_model().tree(self.model.pull(timeout=timeout))
 
     def step(
@@ -141,34 +167,47 @@ class Optimizer:
         timeout: float | None = None,
         hyperparameters: Hyperparameters | None = None,
     ) -> tuple[Any, State]:
-        """Push this rank's gradient, wait for the step of all ranks, and return (params, state) after it. The weights
-        are the servers' bits, whatever failed meanwhile.
+        """Push this rank's gradient, and wait until the step of all ranks is applied.
 
-        grads: a pytree like that of `init`, with the same names and shapes, of any float type, also bfloat16: other
-            types than float32 are converted on the host. They are copied before this returns or raises. None: the sum
-            of what was given to `accumulate`.
-        state: what `init`, `step` or `update` returned last.
-        timeout: seconds; None: the client's. After DeadlineExceeded the step is not lost: `wait` goes on with it.
-        hyperparameters: for this step only, as in `Model.push_pull`, such as `{"learning_rate": schedule(state.step)}`.
+        Args:
+            grads: A pytree with the names and shapes given to `init`, of any float type. It is copied and converted to
+                float32 on the host. If None, the sum from `accumulate` is pushed.
+            state: The last state that `init`, `step` or `update` returned.
+            timeout: Seconds. The default is the client's timeout. After a timeout, `wait` continues the step.
+            hyperparameters: Values for this step only, such as `{"learning_rate": schedule(state.step)}`.
 
-        Raises InvalidArgument (it names each leaf, what was expected and what came; a tracer: call it outside `jit`),
-        NonFinite, NormTooLarge, FailedPrecondition (the state of another step; no `init`) with nothing sent;
-        RankTaken, StepPassed, OutcomeUnknown, DeadlineExceeded, Closed, Forked."""
+        Returns:
+            `(params, state)` after the step. The parameters are bit-identical to the servers' weights.
+
+        Raises:
+            InvalidArgument: A leaf is invalid, or the call is inside `jit`.
+            FailedPrecondition: `init` was not called, or the state belongs to another step.
+            ParameterServerError: Any error of `Model.push_pull` or its future.
+        """
         weights = self._push_pull(grads, state, timeout, "step", hyperparameters)
         return self._form.tree(weights), State(self.model.step)
 
     def update(
         self, grads: Any, state: State, params: Any = None, *, hyperparameters: Hyperparameters | None = None
     ) -> tuple[Any, State]:
-        """As in optax: returns (updates, state), and `optax.apply_updates(params, updates)` gives the new weights. The
-        updates are the servers' weights minus `params`, in float32, so adding them rounds. Rounding errors do not add
-        up, because each update is computed from the `params` that it is given. But only with `step`, which does not
-        round, are the weights the same bits after a worker's restart.
+        """Run a step within the client's timeout, and return updates for `optax.apply_updates`.
 
-        grads, state, hyperparameters: as of `step`. params: the weights that the gradients were computed at, of the
-        same names and shapes.
+        The updates are the servers' weights minus `params`, so adding them rounds. The error does not accumulate, but
+        only `step` gives bit-identical results after a worker restarts.
 
-        Waits for at most the client's timeout. Raises what `step` raises; InvalidArgument without `params`."""
+        Args:
+            grads: As in `step`.
+            state: As in `step`.
+            params: The weights at which the gradients were computed. They are required.
+            hyperparameters: As in `step`.
+
+        Returns:
+            `(updates, state)`.
+
+        Raises:
+            InvalidArgument: `params` is missing or has other names or shapes.
+            ParameterServerError: Any error of `step`.
+        """
         if params is None:
             raise InvalidArgument("update() without params", "expected the weights that the updates are to be added to")
         form = _Form.of(params, "update")
@@ -181,16 +220,34 @@ class Optimizer:
         return form.treedef.unflatten([after - before for after, before in pairs]), State(self.model.step)
 
     def accumulate(self, grads: Any, *, weight: float = 1.0) -> int:
-        """Add `weight * grads` to a sum, which `step(None, state)` then pushes. Returns how many gradients are in the
-        sum. As `Model.accumulate`.
+        """Add `weight * grads` to a local sum, which `step(None, state)` pushes.
 
-        grads: as of `step`, names and shapes alike. Raises InvalidArgument, FailedPrecondition, Closed, Forked."""
+        Args:
+            grads: A pytree with the names and shapes given to `init`.
+            weight: Pass `1 / n` to average `n` micro-batches.
+
+        Returns:
+            The number of gradients in the sum.
+
+        Raises:
+            InvalidArgument: A leaf is invalid.
+            FailedPrecondition: `init` was not called, or a step is in flight.
+        """
         return self.model.accumulate(self._named(grads, "accumulate"), weight=weight)
 
     def wait(self, timeout: float | None = None) -> tuple[Any, State]:
-        """Go on with a step whose time was up, for `timeout` seconds (None: the client's). Returns what `step` would
-        have returned, in the shapes of `init`. Raises FailedPrecondition (nothing was pushed), and what `step`
-        raises."""
+        """Continue a step that timed out.
+
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            `(params, state)`, with the same shapes as from `step`.
+
+        Raises:
+            FailedPrecondition: No step was pushed.
+            ParameterServerError: Any error of `step`.
+        """
         weights = self.model.wait(timeout)
         return self._form.tree(weights), State(self.model.step)
 
@@ -216,18 +273,27 @@ class Optimizer:
 
 
 def named(tree: Any) -> dict[str, npt.NDArray[Any]]:
-    """A pytree as name -> array in host memory, for `Model.push_pull`, also that of `paramserver.aio`, and for
-    `initial`. Arrays in host memory are not copied. Float types that NumPy does not have (bfloat16) become float32.
+    """Convert a pytree to NumPy arrays by name, for `Model.push_pull` or `initial=`.
 
-    Raises InvalidArgument: a tracer (call it outside `jit`), a leaf that is not an array, two leaves of one name."""
+    Args:
+        tree: A pytree of arrays. Arrays in host memory are not copied, and bfloat16 becomes float32.
+
+    Raises:
+        InvalidArgument: A leaf is not an array, two leaves have the same name, or the call is inside `jit`.
+    """
     return _Form.of(tree, "named").host(tree)
 
 
 def rebuilt(weights: Mapping[str, Any], like: Any) -> Any:
-    """A pytree with the structure of `like`: float32 arrays with the values of `weights`, on the devices of the leaves
-    of `like`. weights: what `pull` and `push_pull` return: name -> array of the leaf's shape.
+    """Convert arrays by name to a pytree.
 
-    Raises InvalidArgument, which names each leaf that is missing or has another shape."""
+    Args:
+        weights: The result of `Model.pull` or `Model.push_pull`.
+        like: A pytree that provides the structure, shapes and devices.
+
+    Raises:
+        InvalidArgument: A leaf is missing or has another shape.
+    """
     form = _Form.of(like, "rebuilt")
     problems = []
     for name, shape in form.shapes.items():

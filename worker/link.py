@@ -31,18 +31,38 @@ from paramserver.worker.tensors import Tensors
 
 
 class Link:
-    """Of one open model; for one thread at a time. Keeps memory for the gradient and the weights, on the device and in
-    page-locked host memory."""
+    """Moves a model's weights to a GPU and its gradients back. It also works with NumPy.
+
+    A link keeps one gradient and one copy of the weights on the device and in page-locked host memory. It is not
+    thread-safe and has no asyncio version.
+
+    Examples:
+        ```python
+        link = paramserver.Link(model)
+        weights = link.pull()
+        for step in model.steps(500):
+            for name, gradient in backward_pass(weights):
+                link.put(name, gradient)
+            link.push_pull(step=step).result()
+            weights = link.load()
+        ```
+    """
 
     def __init__(
         self, model: Model, device: devices.Device | str = "auto", *, loss_scale: LossScale | None = None
     ) -> None:
-        """device: what `device.get` returned, or "auto", "numpy", "cupy". Of several GPUs the current one is used. If
-            none was selected and a launcher set LOCAL_RANK, it is the one of that number, which is then selected.
-        loss_scale: what you multiply the loss by before its gradients are computed; the model must have
-            NonFinite.SKIP.
+        """Create a link.
 
-        Raises InvalidArgument, DeviceFailed, Closed, Forked."""
+        Args:
+            model: An open model.
+            device: `"auto"`, `"numpy"`, `"cupy"` or a device object. The link uses the current GPU. If you have not
+                selected one, it selects the GPU that `LOCAL_RANK` names.
+            loss_scale: Enables loss scaling. The model must use `NonFinite.SKIP`.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+            DeviceFailed: The device cannot be used.
+        """
         self.device = devices.get(device) if isinstance(device, str) else device
         if device == "auto" and self.device.problem:
             warnings.warn(f"computing with NumPy, for {self.device.problem}", RuntimeWarning, stacklevel=2)
@@ -59,43 +79,61 @@ class Link:
 
     @property
     def weights(self) -> Mapping[str, Array]:
-        """name -> float32 array on the device: the weights of the last `load` or `pull`. These are always the same
-        arrays. Read them on the calling thread's current stream, and do not write to them. Raises FailedPrecondition
-        after a `load` that failed while copying: until another one succeeds they hold parts of two versions."""
+        """The weights of the last `load` or `pull`, as float32 arrays on the device.
+
+        The arrays are always the same objects. Read them on the calling thread's current stream, and do not write to
+        them.
+
+        Raises:
+            FailedPrecondition: The last `load` failed while copying, so the arrays mix two versions.
+        """
         if not self._incoming.whole:
             raise FailedPrecondition("weights of no version: copying them to the device failed", "load() them again")
         return self._incoming.weights
 
     @property
     def landed(self) -> Tensors:
-        """The weights of the last `pull` or step, in host memory, as they were received; do not change them. While new
-        ones are being received `version` is -1."""
+        """The last weights as received in host memory. Do not change them. `version` is -1 while new ones arrive."""
         return self._incoming.landing
 
     @property
     def loss_scale(self) -> float:
-        """What to multiply the loss of this step by; 1 without a scale."""
+        """The factor by which to multiply this step's loss. It is 1 without loss scaling."""
         return 1.0 if self._scale is None else self._scale.value
 
     def pull(self, *, timeout: float | None = None) -> Mapping[str, Array]:
-        """`Model.pull()`, to the device. Returns `weights`: name -> float32 array of the tensor's shape.
+        """Pull the weights to the device.
 
-        timeout: seconds; None: the client's.
+        Args:
+            timeout: Seconds. The default is the client's timeout.
 
-        Raises as that, and DeviceFailed."""
+        Returns:
+            `weights`, which has a float32 array of each tensor's shape.
+
+        Raises:
+            DeviceFailed: Copying to the device failed.
+            ParameterServerError: Any error of `Model.pull`.
+        """
         self._rest()
         self._incoming.expect()
         self._model.pull(timeout=timeout, out=self._incoming.landing)
         return self.load()
 
     def put(self, name: str, gradient: Any) -> None:
-        """Give the gradient of one tensor: an array of its shape, of any float type. Call this as soon as the
-        computation of the gradient was given to the calling thread's current stream. The gradient is copied to the host
-        while others are being computed, and must not change until `push_pull`. Put each tensor once a step, in any
-        order; that of the backward pass is best.
+        """Submit one tensor's gradient, and start copying it to the host.
 
-        Raises InvalidArgument (it names the tensor; those that were put before still count), FailedPrecondition (a step
-        is in flight), DeviceFailed (all that were put are dropped), Closed, Forked."""
+        Call this once per tensor and step, as soon as the kernel that computes the gradient is launched on the current
+        stream. Any order works, and the order of the backward pass is fastest.
+
+        Args:
+            name: The tensor's name.
+            gradient: A float array of the tensor's shape. It must not change until `push_pull`.
+
+        Raises:
+            InvalidArgument: The name, shape or type is wrong. Earlier gradients are kept.
+            FailedPrecondition: A step is in flight.
+            DeviceFailed: The device failed. All submitted gradients are discarded.
+        """
         self._begin()
         try:
             self._outgoing.put(name, gradient)
@@ -112,15 +150,21 @@ class Link:
     def push_pull(
         self, gradients: Mapping[str, Any] | None = None, *, step: int | None = None, timeout: float | None = None
     ) -> Future[Tensors]:
-        """`Model.push_pull` of the gradients that were put. Returns when all are in host memory and are being sent.
-        Call `load()` when the future is done: its result is `landed`, from which `load` copies.
+        """Wait until the submitted gradients are in host memory, and push them.
 
-        gradients: all tensors at once, if none were put: name -> array of the tensor's shape.
-        step: a check; it must be `Model.step`.
-        timeout: seconds until the future ends with DeadlineExceeded; None: the client's.
+        Args:
+            gradients: An array of each tensor's shape, by name, if you did not call `put`.
+            step: If given, it must equal `Model.step`.
+            timeout: Seconds, as in `Model.push_pull`.
 
-        Raises as `Model.push_pull`, with nothing sent. InvalidArgument names the tensors that were not put. After
-        DeviceFailed nothing of the step was sent, and the gradients that were put are dropped."""
+        Returns:
+            A future of `landed`. Call `load()` when it is done.
+
+        Raises:
+            InvalidArgument: A tensor is missing.
+            DeviceFailed: The device failed. Nothing was sent, and the submitted gradients are discarded.
+            ParameterServerError: Any error of `Model.push_pull`.
+        """
         model = self._model
         self._rest()
         try:
@@ -150,15 +194,24 @@ class Link:
         return future
 
     def load(self) -> Mapping[str, Array]:
-        """Copy the weights to the device after a step whose future is done, and return `weights`. Work that the current
-        stream is given from now on reads the new ones. Raises DeviceFailed (the step was applied; `weights` hold a
-        mixture until a `load` succeeds), FailedPrecondition (the step is in flight, or not all of its weights were
-        received)."""
+        """Copy the weights of the completed step to the device. Later work on the current stream reads the new values.
+
+        Returns:
+            `weights`.
+
+        Raises:
+            DeviceFailed: Copying failed. The step was applied, but `weights` is invalid until a `load` succeeds.
+            FailedPrecondition: The step is in flight, or its weights did not arrive completely.
+        """
         self._rest()
         return self._incoming.load()
 
     def discard(self) -> None:
-        """Drop the gradients that were put. Raises DeviceFailed."""
+        """Discard the submitted gradients.
+
+        Raises:
+            DeviceFailed: The device failed.
+        """
         self._outgoing.discard()
 
     # --- parts

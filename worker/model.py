@@ -34,7 +34,18 @@ from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S
 
 
 class Model(ModelGather):
-    """Made by `Client.model`; a context manager. One thread at a time."""
+    """A handle to a model on the servers, as returned by `Client.model`. It is also a context manager.
+
+    Only one thread at a time may use it. Calls raise `Closed` after `close()`, and `Forked` in a forked child process.
+
+    Examples:
+        ```python
+        weights = model.pull()
+        for step in model.steps(500):
+            gradients = compute_gradients(weights, batch(model.rank, step))
+            weights = model.push_pull(gradients, step=step).result()
+        ```
+    """
 
     def __init__(self, name: str, *, calls: Calls, admin: ModelAdmin, closed: Callable[[Model], None]) -> None:
         self.name = name
@@ -87,27 +98,27 @@ class Model(ModelGather):
 
     @property
     def spec(self) -> ModelSpec:
-        """Tensors (name, shape, float32), optimizer, ranks and policies."""
+        """The model's tensors, optimizer, number of ranks and policies."""
         return self._engine.model.spec
 
     @property
     def rank(self) -> int | None:
-        """The rank that this handle pushes as; None: it only pulls."""
+        """The rank that this handle pushes as, or None if it only pulls."""
         return self._engine.rank
 
     @property
     def groups(self) -> tuple[int, ...]:
-        """The groups that hold this model's blocks."""
+        """The Raft groups that store this model's blocks."""
         return tuple(shard.group for shard in self._engine.model.shards)
 
     @property
     def codec(self) -> Codec | GradientCodec:
-        """How gradients that this handle pushes are encoded."""
+        """The encoding of the gradients that this handle pushes."""
         return self._engine.codec
 
     @property
     def weights_codec(self) -> Codec:
-        """How weights that this handle receives are encoded."""
+        """The encoding of the weights that this handle receives."""
         return self._engine.weights_codec
 
     @property
@@ -116,29 +127,51 @@ class Model(ModelGather):
         return self._preparer.counts
 
     def why(self) -> str:
-        """What the step in flight waits for, in one line; empty if no problem is known. Raises Closed, Forked."""
+        """Describe in one line what the step in flight is waiting for.
+
+        Returns:
+            The description, or an empty string if no problem is known.
+
+        Raises:
+            Closed: The handle is closed.
+        """
         self._check()
         return self._engine.why()
 
     def absent_ranks(self, timeout: float | None = None) -> Future[list[int]]:
-        """Ranks that no worker holds now: the step waits for them. Asks group 0, for at most `timeout` seconds. Raises
-        Closed, Forked; the future raises Unavailable and DeadlineExceeded."""
+        """List the ranks that no worker holds. A step waits for them.
+
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            A future of the list. It may raise `Unavailable` or `DeadlineExceeded`.
+        """
         self._check()
         return self._calls.start(self._engine.absent_ranks(), timeout, f"absent ranks of {self.name!r}")
 
     # --- the learning rate
 
     def set_learning_rate(self, value: float, from_step: int | None = None, *, timeout: float | None = None) -> int:
-        """Change the learning rate to `value` (rounded to float32), in every block, for the update of `from_step` and
-        all later ones until the next change. Any handle may do this, once for all ranks. `from_step` may be far ahead;
-        a second change for the same step replaces the first. None: the next step that is possible.
+        """Change the learning rate for all ranks, from a given step until the next change.
 
-        Returns, when all servers know it, the step from which the new rate holds. It is later than `from_step` if
-        training went past that meanwhile. Until the groups have agreed, no block goes past that step: training waits a
-        moment if the step is near, and not at all if it is far ahead.
+        Any handle may call this. No block passes that step until the servers agree, so training pauses briefly if the
+        step is near. A second change for the same step replaces the first.
 
-        Raises InvalidArgument (NaN, negative, beyond float32), FailedPrecondition (a past step; it names the earliest
-        possible one), NotFound, DeadlineExceeded (the rate may have been changed, or may still be), Closed, Forked."""
+        Args:
+            value: The learning rate, which is rounded to float32.
+            from_step: The first step that uses it, which may be far ahead. The default is the next possible step.
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The first step that uses the new rate. It is later than `from_step` if training passed that step meanwhile.
+
+        Raises:
+            InvalidArgument: The value is NaN, negative or too large for float32.
+            FailedPrecondition: The step is in the past. The message names the earliest possible step.
+            NotFound: The model was deleted.
+            DeadlineExceeded: The call timed out. The change may still take effect.
+        """
         return self._calls.result(self._start_set_learning_rate(value, from_step, timeout))
 
     def _start_set_learning_rate(self, value: float, from_step: int | None, timeout: float | None) -> Future[int]:
@@ -164,7 +197,10 @@ class Model(ModelGather):
         progress: Progress | None = None,
         weights_only: bool = False,
     ) -> Saved:
-        """`Client.save` of this model. timeout: seconds. Raises what that does."""
+        """Save a checkpoint of this model within `timeout` seconds.
+
+        It takes the same arguments and raises the same errors as [`Client.save`][paramserver.Client.save].
+        """
         return self._calls.result(self._start_save(path, step, timeout, progress, weights_only))
 
     def _start_save(
@@ -181,8 +217,13 @@ class Model(ModelGather):
     # --- the end
 
     def close(self, *, release: bool = True) -> None:
-        """Close the handle. `release`: its rank is free at once; otherwise when its lease ends. A step in flight ends
-        with OutcomeUnknown. A second call does nothing, nor does a call in a forked child. Raises nothing."""
+        """Close the handle. This call never raises, but a step in flight raises `OutcomeUnknown`.
+
+        A second call does nothing, and neither does a call in a forked child.
+
+        Args:
+            release: Release the rank now. Otherwise it becomes free when its lease expires.
+        """
         if not self._closed and self._calls.own_process:
             self._tell_closed(self)
             self._close(release)

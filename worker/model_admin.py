@@ -49,7 +49,15 @@ class ModelAdmin:
     """Names of the models that this client is loading."""
 
     def models(self, *, timeout: float | None = None) -> list[ModelSummary]:
-        """The cluster's models, by name. timeout: seconds. Raises Unavailable, DeadlineExceeded, Closed, Forked."""
+        """List the cluster's models, sorted by name.
+
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Raises:
+            Unavailable: The metadata group is not available.
+            DeadlineExceeded: The call timed out.
+        """
         return self._calls.result(self._start_models(timeout))
 
     def _start_models(self, timeout: float | None) -> Future[list[ModelSummary]]:
@@ -58,7 +66,16 @@ class ModelAdmin:
         return self._calls.start(work, timeout, "models", lambda: self._catalogue.problem)
 
     def describe(self, name: str, *, timeout: float | None = None) -> Description:
-        """Describe a model without opening it. timeout: seconds. Raises NotFound, DeadlineExceeded, Closed, Forked."""
+        """Describe a model without opening it.
+
+        Args:
+            name: The model's name.
+            timeout: Seconds. The default is the client's timeout.
+
+        Raises:
+            NotFound: The model does not exist.
+            DeadlineExceeded: The call timed out.
+        """
         return self._calls.result(self._start_describe(name, timeout))
 
     def _start_describe(self, name: str, timeout: float | None) -> Future[Description]:
@@ -67,8 +84,19 @@ class ModelAdmin:
         return self._calls.start(work, timeout, f"model {name!r}", lambda: self._catalogue.problem)
 
     def rounds(self, name: str, *, timeout: float | None = None) -> list[Round]:
-        """The latest rounds of a model that is trained in rounds, up to 1000, in order: who contributed with which
-        weight, who was late. timeout: seconds. Raises NotFound, DeadlineExceeded, Closed, Forked."""
+        """List the latest 1,000 rounds of a model that is trained in rounds.
+
+        Args:
+            name: The model's name.
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The rounds in order, each with its contributors, their weights, and the members that were late.
+
+        Raises:
+            NotFound: The model does not exist.
+            DeadlineExceeded: The call timed out.
+        """
         return self._calls.result(self._start_rounds(name, timeout))
 
     def _start_rounds(self, name: str, timeout: float | None) -> Future[list[Round]]:
@@ -89,23 +117,33 @@ class ModelAdmin:
         progress: Progress | None = None,
         weights_only: bool = False,
     ) -> Saved:
-        """Save a model at one step, while it is being trained: weights and buffers, the optimizer's state, the step,
-        the changes of its learning rate, and the state that its ranks track.
+        """Save a checkpoint of one step while training continues.
 
-        path: a file that ends in .safetensors or .npz. It is written completely, in place of any that was there, or not
-            at all.
-        step: the version to save; not a past one. None: the one that training is at. If training goes past it while the
-            servers agree, a later version is saved, which the result names.
-        timeout: seconds, until the file is written.
-        progress: called with (bytes so far, bytes in all) on another thread; first with 0, when the servers have agreed
-            to keep the version. It may be slow: figures that come meanwhile are left out. What it raises ends the call.
-        weights_only: write only the weights and buffers, with tied tensors under all their names, for
-            `load_state_dict(..., strict=True)`. `load` cannot resume training from such a file.
+        The file contains the weights, buffers, optimizer state, step, learning rate changes and the ranks' tracked
+        state. All of it is held in this process's memory until it is written. Each model allows one save at a time.
 
-        The servers keep that version until it was read, and training goes on. Only one save of a model is possible at a
-        time. The whole state is in this process's memory until it is written. Raises NotFound, InvalidArgument (the
-        path; a safetensors file without that package; a name of published weights), FailedPrecondition (a step that is
-        past, another save under way), CheckpointError (nothing could be written), DeadlineExceeded, Closed, Forked."""
+        Args:
+            name: The model's name.
+            path: A file name that ends in `.safetensors` or `.npz`. The file is replaced atomically.
+            step: The version to save, which must not be in the past. The default is the current one. If training passes
+                it while the servers agree, a later version is saved.
+            timeout: Seconds until the file must be written.
+            progress: Called on another thread with the bytes received and the total, first with 0 when the servers have
+                pinned the version. Updates are skipped while it runs. If it raises, the save ends.
+            weights_only: Write only weights and buffers, with tied tensors under all their names, for
+                `load_state_dict(..., strict=True)`. `load` cannot resume from such a file.
+
+        Returns:
+            The path, the saved step and the file's size.
+
+        Raises:
+            NotFound: The model does not exist.
+            InvalidArgument: The path is invalid, `safetensors` is not installed, or the name belongs to published
+                weights.
+            FailedPrecondition: The step is in the past, or another save is running.
+            CheckpointError: The file could not be written.
+            DeadlineExceeded: The call timed out.
+        """
         return self._calls.result(self._start_save(name, path, step, timeout, progress, weights_only))
 
     def _start_save(
@@ -177,21 +215,28 @@ class ModelAdmin:
         timeout: float = LOAD_TIMEOUT_S,
         progress: Progress | None = None,
     ) -> Loaded:
-        """Load a checkpoint that `save` wrote. Training goes on from its step with the same bits as if it had never
-        stopped.
+        """Load a checkpoint that `save` wrote. Training resumes from its step with bit-identical results.
 
-        path: a file that ends in .safetensors or .npz. It is read and checked completely before anything is sent.
-        name: the model to load it into; None: the name that it was saved under. If there is a model of that name, it
-            must have the file's spec. It gets a new generation, which replaces its weights when the load is done.
-        timeout: seconds, until the load is done.
-        progress: called as that of `save`.
+        An existing model of that name is replaced atomically by a new generation. Until then, the old generation can be
+        trained and pulled, and both use memory on the servers. Afterwards its handles raise `FailedPrecondition`, so
+        open the model again. A failed load changes nothing. Each name allows one load at a time.
 
-        Until then the old generation can still be trained and pulled, and both take memory on the servers. Afterwards
-        handles of the old generation raise FailedPrecondition: open the model again. A load that fails, or whose
-        process dies, changes nothing. Only one load of a name is possible at a time. Raises InvalidArgument (the path,
-        the name), CheckpointError (the file is damaged, or is not a checkpoint), SpecMismatch (it names the tensor),
-        FailedPrecondition (another load is under way), DeadlineExceeded (it may have been done all the same: `describe`
-        tells the generation), Closed, Forked."""
+        Args:
+            path: A file name that ends in `.safetensors` or `.npz`. The file is verified before anything is sent.
+            name: The model to load into. The default is the name in the file.
+            timeout: Seconds until the load must be complete.
+            progress: As in `save`.
+
+        Returns:
+            The model's name, ID, generation and step, and the file's size.
+
+        Raises:
+            InvalidArgument: The path or the name is invalid.
+            CheckpointError: The file is corrupt or is not a checkpoint.
+            SpecMismatch: The existing model has a different spec.
+            FailedPrecondition: Another load is running.
+            DeadlineExceeded: The call timed out. The load may have succeeded; `describe` reports the generation.
+        """
         return self._calls.result(self._start_load(path, name, timeout, progress))
 
     def _start_load(
@@ -231,11 +276,18 @@ class ModelAdmin:
         return self._calls.start(work, timeout, f"loading weights into {name!r}", loader.why)
 
     def delete(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
-        """Delete a model. Every server frees its memory, and the name may be used again at once.
+        """Delete a model. The servers free its memory, and the name is available immediately.
 
-        force: delete it even if workers hold ranks of it; their calls then raise NotFound. timeout: seconds. Raises
-        NotFound, FailedPrecondition (it names the ranks that are held), DeadlineExceeded (it may have been deleted all
-        the same), Closed, Forked."""
+        Args:
+            name: The model's name.
+            force: Delete the model even if workers hold ranks. Their calls then raise `NotFound`.
+            timeout: Seconds. The default is the client's timeout.
+
+        Raises:
+            NotFound: The model does not exist.
+            FailedPrecondition: Workers hold ranks of the model.
+            DeadlineExceeded: The call timed out. The model may have been deleted.
+        """
         self._calls.result(self._start_delete(name, force, timeout))
 
     def _start_delete(self, name: str, force: bool, timeout: float | None) -> Future[None]:

@@ -73,28 +73,33 @@ class ModelPull:
         timeout: float | None = None,
         out: Mapping[str, Any] | None = None,
     ) -> Tensors | None:
-        """Read the weights: name -> float32 array of the tensor's shape. Without `version`, `min_version` and
-        `consistency` all blocks have one version: `step` for a handle with a rank, otherwise the newest that all have.
+        """Read the weights.
 
-        tensors: names of the tensors to read; None: all. Only the blocks that hold them are sent.
-        version: exactly this version of every block; waits until there is one. The servers keep the last two.
-        min_version: at least this version of every block. Each block is read by itself while training goes on, so their
-            versions may differ by one, and by more if steps are made faster than they can be read. `Tensors.versions`
-            has them.
-        consistency: how new the weights must be: LINEARIZABLE, or bounded(age_ms). Versions of blocks may differ as
-            with `min_version`. `Tensors.age_ms` is how old the weights were, at most, when they were read. Not with
-            `version`, which is the same on every replica. While no leader of a group has a quorum the call goes on
-            trying; if its time is up, DeadlineExceeded says so.
-        if_newer_than: return None, for a few bytes a block, if no block is above this version, such as that of the last
-            pull (`Tensors.version`). If one is, all weights are returned. Not with `version`.
-        timeout: seconds; None: the client's.
-        out: `Tensors` of the same names to fill and return in place of new ones. Or name -> array of yours (any float
-            type; NumPy, CuPy or DLPack), to fill in addition to what is returned. They are filled only when all weights
-            are there, which until then takes the memory of one more model. They do not change if there is nothing
-            newer, or if the call fails, except with DeviceFailed.
+        By default all blocks have the same version: `step` for a handle with a rank, and otherwise the newest that all
+        blocks have. With `min_version` or `consistency`, each block is read separately, so versions may differ by one
+        during training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
 
-        Raises Gone (the version is no longer kept), DeadlineExceeded, InvalidArgument, Closed, Forked; DeviceFailed
-        while copying to a device, after which `out` holds a mixture."""
+        Args:
+            tensors: The names of the tensors to read. The default is all. Only their blocks are sent.
+            version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions. It
+                excludes `min_version`, `consistency` and `if_newer_than`.
+            min_version: Read at least this version of every block.
+            consistency: `LINEARIZABLE` or `bounded(age_ms)`. Without a quorum, the call retries until it times out.
+            if_newer_than: Return None unless some block has a higher version. This check costs a few bytes per block.
+            timeout: Seconds. The default is the client's timeout.
+            out: A `Tensors` with the same names to fill and return, or your own float arrays by name (NumPy, CuPy or
+                DLPack) to fill in addition to the result. It changes only after all weights have arrived, which needs
+                memory for one more copy of the model.
+
+        Returns:
+            A float32 array of each tensor's shape, by name.
+
+        Raises:
+            Gone: The servers no longer keep the version.
+            InvalidArgument: An argument is invalid.
+            DeadlineExceeded: The call timed out.
+            DeviceFailed: Copying to a GPU failed. Only this error leaves `out` partly overwritten.
+        """
         future = self._start_pull(tensors, version, min_version, consistency, if_newer_than, timeout, out)
         return self._calls.result(future)
 
@@ -135,8 +140,14 @@ class ModelPull:
         timeout: float | None = None,
         out: Mapping[str, Any] | None = None,
     ) -> Future[Tensors] | Future[Tensors | None]:
-        """`pull` as a future. Do not read `out` until it is done. Raises InvalidArgument, Closed, Forked at once; the
-        future raises the other errors."""
+        """Start a `pull` in the background. Do not read `out` until it is done.
+
+        Returns:
+            A future of the result of `pull`.
+
+        Raises:
+            InvalidArgument: An argument is invalid. The future raises the other errors of `pull`.
+        """
         return self._start_pull(tensors, version, min_version, consistency, if_newer_than, timeout, out)
 
     def _start_pull(

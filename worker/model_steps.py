@@ -68,8 +68,7 @@ class ModelSteps(ModelPull):
 
     @property
     def step(self) -> int:
-        """The next step to compute, with the weights of `pull()`, and to push with `push_pull`. After a restart it is
-        the step that the model is at. Raises Forked."""
+        """The next step to compute and push. After a restart, it is the model's current step."""
         self._calls.check_process()
         return self._engine.step
 
@@ -89,9 +88,16 @@ class ModelSteps(ModelPull):
         return self._engine.norm == SKIPPED
 
     def steps(self, until: int) -> Iterator[int]:
-        """The steps from the current one until the model has made `until`: `for step in model.steps(500)`, in a loop
-        that pushes each. If all were made before, a warning says so, and how to start over. It goes to the logger
-        "paramserver", which prints it unless it was configured otherwise. Raises Forked."""
+        """Iterate over the remaining steps, for a loop that pushes each of them.
+
+        If no step remains, the `paramserver` logger warns and explains how to start over.
+
+        Args:
+            until: The total number of steps, including those of earlier runs.
+
+        Raises:
+            Forked: The process was forked.
+        """
         return self._until(until, "step")
 
     def _until(self, until: int, unit: str) -> Iterator[int]:
@@ -107,8 +113,14 @@ class ModelSteps(ModelPull):
     # --- pushing
 
     def buffer(self) -> Tensors:
-        """New, uninitialized arrays to write gradients into: name -> float32 array of the tensor's shape. `push_pull`
-        sends them without copying them first, so they must not change until the step is done. Raises Closed, Forked."""
+        """Allocate gradient arrays that `push_pull` sends without a copy. Do not change them while a step is in flight.
+
+        Returns:
+            An uninitialized float32 array of each tensor's shape, by name.
+
+        Raises:
+            Closed: The handle is closed.
+        """
         self._check()
         return Tensors(self._engine.layout)
 
@@ -123,30 +135,34 @@ class ModelSteps(ModelPull):
         hyperparameters: Hyperparameters | None = None,
         buffers: Mapping[str, Any] | None = None,
     ) -> Future[Tensors]:
-        """Push this rank's gradient of the current step. The future has the weights after the step, once the update was
-        applied and is on the disks of a majority.
+        """Push this rank's gradient for the current step, and request the updated weights.
 
-        gradients: name -> array of the tensor's shape, of any float type: NumPy, CuPy, or anything with DLPack. They
-            are copied, with any strides, unless they are `Tensors`, such as those of `buffer()`, which must not change
-            until the step is done. None: the sum of what was given to `accumulate`.
-        step: a check: it must be `self.step`.
-        partial: whether tensors may be missing. A block in which none of its tensors is given is sent as empty, in a
-            few bytes; if it is empty for all ranks, only its version changes. In other blocks missing tensors count as
-            zeros. With parameter groups, a tensor that no rank gives is left unchanged, as in PyTorch.
-        timeout: seconds until the future ends with DeadlineExceeded; None: the client's. Nothing is lost then: `wait()`
-            goes on with the step.
-        out: `Tensors` to fill and return in place of new ones; do not read them until the step is done. Or name ->
-            array of yours (any float type; NumPy, CuPy or DLPack), to fill in addition to what is returned. Either is
-            filled only when all weights are there: if the future ends with an error, nothing in it has changed. After a
-            DeviceFailed while copying it holds a mixture.
-        hyperparameters: overrides those of the parameter groups for this step only, such as `{"learning_rate": 0.01}`
-            for all groups, or a list with one dictionary per group. All ranks must pass the same values.
-        buffers: name -> new value, for buffers that have changed. The values of the lowest rank count.
+        Args:
+            gradients: A float array of each tensor's shape, by name: NumPy, CuPy or DLPack, with any strides. They are
+                copied, unless they are `Tensors` such as those of `buffer()`, which must not change until the step is
+                done. If None, the sum from `accumulate` is pushed.
+            step: If given, it must equal `self.step`.
+            partial: Allow missing tensors. With parameter groups, a tensor that no rank gives stays unchanged, as in
+                PyTorch. Without groups, a block stays unchanged if no rank gives any of its tensors, and otherwise
+                missing tensors count as zeros.
+            timeout: Seconds until the future raises `DeadlineExceeded`. The default is the client's timeout. After a
+                timeout, `wait()` continues the step.
+            out: As in `pull`. Do not read it until the step is done.
+            hyperparameters: Values for this step only, such as `{"learning_rate": 0.01}`, or a list with one dictionary
+                per parameter group. All ranks must pass the same values.
+            buffers: The new values of changed buffers, by name. The servers keep those of the lowest rank.
 
-        Raises at once, with nothing sent: InvalidArgument (it names each tensor, what was expected and what was
-        received), NonFinite and NormTooLarge (by policy), FailedPrecondition (a step is in flight; another step; no
-        rank), Closed, Forked. The future raises RankTaken, StepPassed, OutcomeUnknown (the handle was closed
-        meanwhile), DeadlineExceeded."""
+        Returns:
+            A future of the weights after the step. It completes when the update is applied and on the disks of a
+            majority. It may raise `RankTaken`, `StepPassed`, `OutcomeUnknown` or `DeadlineExceeded`.
+
+        Raises:
+            InvalidArgument: A gradient has the wrong name, shape or type. Like the following errors, it is raised
+                before anything is sent.
+            NonFinite: A gradient contains NaN or infinity, and the model's policy rejects it.
+            NormTooLarge: The norm exceeds `reject_norm`.
+            FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
+        """
 
         def prepare(current: int) -> PreparedGradient:
             return self._preparer.prepare(gradients, partial=partial, step=current)
@@ -202,18 +218,25 @@ class ModelSteps(ModelPull):
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
     ) -> Handover:
-        """Begin the current step, for gradients that are computed one by one. What `put` is given is sent while others
-        are still being computed, in the model's order of tensors, which is best if that is the order of the backward
-        pass: the last layer first. No other step can be pushed until `finish` is done.
+        """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
 
-        step, out, hyperparameters: as of `push_pull`.
+        Blocks are sent in the model's tensor order, so declare the last layer first. Each tensor is checked when you
+        put it, because a partly sent step cannot be withdrawn. `clip_norm`, `reject_norm` and `NonFinite.SKIP` need the
+        complete gradient, so with them nothing is sent before `finish`.
 
-        Each tensor is checked by itself when it is put, because a step that was sent in part cannot be taken back. With
-        `clip_norm`, `reject_norm` or non_finite=SKIP, which depend on the whole gradient, nothing is sent before
-        `finish` (`Handover.streamed` is False).
+        Args:
+            step: As in `push_pull`.
+            out: As in `push_pull`.
+            hyperparameters: As in `push_pull`.
 
-        Raises InvalidArgument, FailedPrecondition (a step is in flight; another step; no rank), Closed, Forked, and
-        what ended the handle's last step."""
+        Returns:
+            The open step. No other step can be pushed until it is finished.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or gradients were accumulated.
+            FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
+            ParameterServerError: The handle's previous step failed with this error.
+        """
         return self._calls.result(self._start_begin(step, out, hyperparameters))
 
     def _start_begin(
@@ -301,14 +324,14 @@ class ModelSteps(ModelPull):
         hyperparameters: Hyperparameters | None = None,
         buffers: Mapping[str, Any] | None = None,
     ) -> Future[Pushed]:
-        """Push this rank's gradient of the current step, without having weights sent back. The future is done when
-        every block was applied; `pull()` then returns the weights.
+        """Push this rank's gradient without requesting the weights.
 
-        gradients, partial, timeout, hyperparameters, buffers: as of `push_pull`.
-        step: `self.step`, or an earlier one, which was applied already: then nothing is sent, and the result is a
-            duplicate with the current version.
+        It takes the same arguments and raises the same errors as `push_pull`. In addition, `step` may be an earlier
+        step. Nothing is sent then, and the result reports a duplicate.
 
-        Raises as `push_pull`, at once and with the future."""
+        Returns:
+            A future that completes when every block is applied. `pull()` then returns the new weights.
+        """
         self._check()
         with self._lock:
             current = self._ready(step)
@@ -337,15 +360,22 @@ class ModelSteps(ModelPull):
             return future
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
-        """Add `weight * gradients` to a sum, which `push_pull()` or `push()` without gradients then pushes: for batches
-        that are computed in pieces. Returns how many gradients are in the sum.
+        """Add `weight * gradients` to a local sum, for gradient accumulation.
 
-        gradients: as of `push_pull`, of all tensors; they are not changed. The sum is ((w0 * g0 + w1 * g1) + w2 * g2) +
-            ..., in the order of the calls, element by element, each operation rounded to float32 (no multiplication
-            where the weight is 1): the same calls give the same bits.
-        weight: 1 / n of n pieces makes it the mean.
+        `push_pull()` or `push()` without gradients pushes the sum. It is computed in float32 in the order of the calls,
+        so the same calls give bit-identical results.
 
-        Raises InvalidArgument, FailedPrecondition (a step is in flight: `wait` for it), Closed, Forked."""
+        Args:
+            gradients: A float array of each tensor's shape, by name. They are not modified.
+            weight: Pass `1 / n` to average `n` micro-batches.
+
+        Returns:
+            The number of gradients in the sum.
+
+        Raises:
+            InvalidArgument: A gradient has the wrong name, shape or type.
+            FailedPrecondition: A step is in flight.
+        """
         self._check()
         with self._lock:
             if self._in_flight():
@@ -354,18 +384,35 @@ class ModelSteps(ModelPull):
             return self._preparer.accumulated
 
     def discard(self) -> None:
-        """Forget what was accumulated. Raises Closed, Forked."""
+        """Discard the accumulated gradients.
+
+        Raises:
+            Closed: The handle is closed.
+        """
         self._check()
         self._preparer.discard()
 
     def wait(self, timeout: float | None = None) -> Tensors:
-        """Wait for the step that was pushed last, and return the weights after it. Waits for `timeout` seconds (None:
-        the client's), and goes on with a step whose time was up. After `push` the weights are pulled. Raises
-        FailedPrecondition (nothing was pushed), and what the futures of `push_pull` raise."""
+        """Wait for the last pushed step, and continue it if it timed out.
+
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The weights after the step. After `push`, they are pulled.
+
+        Raises:
+            FailedPrecondition: No step was pushed.
+            ParameterServerError: Any error of the future of `push_pull`.
+        """
         return self.resume(timeout=timeout).result()
 
     def resume(self, *, timeout: float | None = None) -> Future[Tensors]:
-        """`wait` as a future, with a new budget of `timeout` seconds. Raises FailedPrecondition, Closed, Forked."""
+        """Like `wait`, but return a future with a new timeout of `timeout` seconds.
+
+        Raises:
+            FailedPrecondition: No step was pushed.
+        """
         self._check()
         budget = self._step_budget(timeout)
         engine = self._engine

@@ -38,17 +38,25 @@ def replay(
     *,
     codec: str = "fp32",
 ) -> Tensors:
-    """Make the weights again that a model in rounds has come to, to the bit. Needs no servers.
+    """Recompute the bit-identical weights of a model that was trained in rounds, without servers.
 
-    spec: of the model. `Spec.of(client.describe(name).spec)` is that of one that exists.
-    initial: its first weights: name -> array.
-    rounds: from round 0 on, as `Client.rounds` returns them, or `paramserver model rounds --json` prints them.
-    contribution: called with the weights that a round starts from (their `version` is its number) and a member;
-        returns what that member contributed then.
-    codec: with which it did: "fp32", "bf16" or "fp16". What "int8" and "topk" leave out is known to nobody but the
-        member.
+    The replay uses the optimizer's own learning rate.
 
-    The learning rate is that of the optimizer. Raises InvalidArgument, and what `contribution` raises."""
+    Args:
+        spec: The model's spec, such as `Spec.of(client.describe(name).spec)`.
+        initial: The initial weights, by name.
+        rounds: All rounds from round 0, from `Client.rounds` or `paramserver model rounds --json`.
+        contribution: Takes a round's starting weights, whose `version` is the round's number, and a member. It returns
+            what that member contributed.
+        codec: The members' codec: `"fp32"`, `"bf16"` or `"fp16"`. The error feedback of `"int8"` and `"topk"` cannot be
+            replayed.
+
+    Returns:
+        The weights after the last round.
+
+    Raises:
+        InvalidArgument: An argument is invalid, or a round is missing or repeated.
+    """
     model = spec.named("replayed")
     if model.mode is not Mode.ROUNDS:
         raise InvalidArgument("a model that is trained in steps", "expected mode=paramserver.rounds()")

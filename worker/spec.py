@@ -54,15 +54,19 @@ class Bsp:
 
 
 def bsp(*, elastic: bool = False, min_workers: int = 1) -> Bsp:
-    """The synchronous mode, the default. Each step applies the sum of all ranks' gradients once, and every rank
-    computes the next step from the same weights.
+    """Return the bulk-synchronous training mode, which is the default.
 
-    elastic: ranks come and go while training goes on. A step waits for the ranks that somebody holds: one that is
-        closed is left out at once, one whose worker died when its lease ends. The mean is over those that contributed.
-        False: a step waits for every rank, and a run has the same bits whatever happens to its workers.
-    min_workers: with elastic: no step is made while fewer ranks are held.
+    Each step applies the gradients of all ranks exactly once, and all ranks continue from the same weights.
 
-    Raises InvalidArgument."""
+    Args:
+        elastic: Let workers join and leave. A step then waits only for claimed ranks, and averages over those that
+            contributed. A closed rank is left out immediately, and a crashed one when its lease expires. If False,
+            every step waits for all ranks, so worker failures do not change the result.
+        min_workers: In elastic training, pause while fewer ranks are claimed.
+
+    Raises:
+        InvalidArgument: A value is out of range, or `min_workers` is given without `elastic`.
+    """
     if not isinstance(elastic, bool):
         raise InvalidArgument(f"elastic {elastic!r}", "expected True or False")
     check_min_workers(min_workers)
@@ -83,14 +87,18 @@ class Rounds:
 
 
 def rounds(*, min_workers: int = 1, grace: float = 1.0) -> Rounds:
-    """Members `join()`, take local steps on copies of the weights, and `contribute()` the difference; each update of
-    the servers is the mean over the members of one round, by their weights. Members come and go as they like, and
-    nobody waits for one that is gone.
+    """Return the training mode for DiLoCo and local SGD.
 
-    min_workers: a round takes at least so many members.
-    grace: seconds that it waits for the others once so many are ready. What comes later does not count.
+    Members `join()`, take local steps, and `contribute()` the change of their weights as a pseudo-gradient. The servers
+    apply the weighted mean of each round. Members may join and leave at any time.
 
-    Raises InvalidArgument."""
+    Args:
+        min_workers: The minimum number of members in a round.
+        grace: Seconds that a round waits for stragglers once `min_workers` are ready. Later contributions do not count.
+
+    Raises:
+        InvalidArgument: A value is out of range.
+    """
     check_min_workers(min_workers)
     if isinstance(grace, bool) or not isinstance(grace, int | float) or not 0 <= grace * 1000 <= GRACE_MS_MAX:
         raise InvalidArgument(f"grace {grace!r}", f"expected 0 to {GRACE_MS_MAX // 1000} seconds")
@@ -107,7 +115,14 @@ def check_min_workers(value: object) -> None:
 
 
 class Spec:
-    """Tensors, optimizer, ranks and policies of a model; a frozen value."""
+    """An immutable description of a model: its tensors, optimizer, ranks and policies.
+
+    Examples:
+        ```python
+        spec = paramserver.Spec({"w": (64, 10), "b": (10,)}, paramserver.adam(1e-3), ranks=2)
+        model = client.model("mine", spec, rank=0, initial=initial)
+        ```
+    """
 
     __slots__ = ("_any_blocks", "_model")
 
@@ -125,24 +140,29 @@ class Spec:
         param_groups: ParamGroups | None = None,
         buffers: Collection[str] | None = None,
     ) -> None:
-        """tensors: name -> shape (a tuple of dimensions, each at least 1; `()` is a scalar), or name -> array, of which
-            only the shape counts. All tensors are float32, and are stored and sent in this order.
-        optimizer: such as `paramserver.sgd(0.1)`; the servers run it.
-        ranks: how many workers push each step, 1 to 64; where ranks come and go, how many there can be at once. None:
-            1; where they come and go 64.
-        mode: `bsp()`, `bsp(elastic=True)` or `rounds()`; None: `bsp()`.
-        reduction: MEAN or SUM over the ranks' gradients.
-        non_finite: what a gradient with NaN or infinity leads to: REJECT (an error), SKIP (the whole step), or ALLOW.
-        block_bytes: size of the blocks in which the model is stored and sent: a multiple of 4096, up to 2 MiB. None:
-            that of the model if it exists; for a new one 1 MiB, or 2 MiB if the model has 64 MiB or more.
-        log_codec: "fp32", "bf16" or "fp16": how the sum over all ranks is encoded in the log, and sent to replicas.
-        param_groups: as in PyTorch: `[{"params": ["b"], "weight_decay": 0.0}]`. Tensors that no group names form a last
-            group with the optimizer's own values. With groups, even with an empty list, every push may carry
-            hyperparameters, and a tensor without a gradient is left unchanged.
-        buffers: names of tensors that are not trained but replaced by a push, such as batch normalization statistics.
-            They are stored after all other tensors. This implies parameter groups.
+        """Create a spec.
 
-        Raises InvalidArgument, which names every field that is wrong, what was expected and what was received."""
+        Args:
+            tensors: A mapping from names to shapes, or to arrays of those shapes. Dimensions must be at least 1, and
+                `()` is a scalar. Tensors are stored and sent as float32, in this order.
+            optimizer: The optimizer that the servers run, such as `paramserver.sgd(0.1)`.
+            ranks: The number of workers, from 1 to 64. The default is 1. In elastic training and rounds it is the
+                maximum number, and the default is 64.
+            mode: `bsp()` (the default), `bsp(elastic=True)` or `rounds()`.
+            reduction: Whether the ranks' gradients are averaged or summed.
+            non_finite: The policy for gradients that contain NaN or infinity.
+            block_bytes: The block size, a multiple of 4,096 up to 2 MiB. The default is that of the existing model. A
+                new model uses 1 MiB, or 2 MiB if it has at least 64 MiB.
+            log_codec: The encoding of the summed gradient in the Raft log: `"fp32"`, `"bf16"` or `"fp16"`.
+            param_groups: As in PyTorch, such as `[{"params": ["b"], "weight_decay": 0.0}]`. The remaining tensors form
+                a last group with the optimizer's own values. With groups, even an empty list, every push may carry
+                hyperparameters, and a tensor without a gradient stays unchanged.
+            buffers: Names of tensors that a push replaces instead of training, such as batch normalization statistics.
+                They are stored after all other tensors. Buffers imply parameter groups.
+
+        Raises:
+            InvalidArgument: A field is invalid. The message lists each one with the expected and received value.
+        """
         check_mode(mode)
         if not isinstance(optimizer, OptimizerSpec):
             raise InvalidArgument(f"optimizer {optimizer!r}", f"expected {EXPECTED}")
@@ -168,7 +188,14 @@ class Spec:
 
     @classmethod
     def of(cls, model: ModelSpec) -> Spec:
-        """The spec of an existing model (`Model.spec`), to create another one like it. Raises InvalidArgument."""
+        """Return the spec of an existing model, to create another like it.
+
+        Args:
+            model: The value of `Model.spec`.
+
+        Raises:
+            InvalidArgument: The model's spec is invalid.
+        """
         return cls(
             model.tensors,
             model.optimizer,
@@ -183,7 +210,7 @@ class Spec:
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
-        """Name and shape of each tensor, in the model's order."""
+        """The name and shape of each tensor, in the model's order."""
         return self._model.tensors
 
     @property
@@ -198,16 +225,20 @@ class Spec:
 
     @property
     def parameters(self) -> int:
-        """Number of elements in all tensors together; each takes 4 bytes."""
+        """The total number of elements in all tensors. Each takes 4 bytes."""
         return self._model.parameters
 
     @property
     def any_blocks(self) -> bool:
-        """Whether no size of blocks was given: then an existing model may have blocks of another size."""
+        """Whether `block_bytes` was omitted, so that the spec matches an existing model with any block size."""
         return self._any_blocks
 
     def named(self, name: str) -> ModelSpec:
-        """The spec of a model with that name. Raises InvalidArgument for an invalid name."""
+        """Return the complete spec of a model called `name`.
+
+        Raises:
+            InvalidArgument: The name is invalid.
+        """
         check_name("name", name)
         return replace(self._model, name=name)
 

@@ -21,28 +21,26 @@ NO_VERSION = -1
 
 
 class Tensors(dict[str, Array]):
-    """name -> float32 array of the tensor's shape, in the model's order; of all its tensors, or of those that were
-    asked for. `version`: how many updates the values have had (the lowest over all blocks); -1, with no `versions`,
-    where copying them failed half-way."""
+    """A dictionary of float32 arrays by tensor name, in the model's order. The arrays are views of one flat buffer."""
 
     __slots__ = ("age_ms", "flat", "version", "versions", "whole")
 
     def __init__(self, layout: Layout, flat: Flat | None = None, names: Sequence[str] | None = None) -> None:
         self.flat: Flat = np.empty(layout.elements, FLOAT) if flat is None else flat
-        """(elements of the whole model,); of a part only what `names` lie in is filled."""
+        """The flat buffer, which has the size of the complete model. Only the requested tensors are filled."""
         views = layout.unflatten(self.flat)
         super().__init__(views if names is None else {name: views[name] for name in names})
         self.whole = names is None
-        """Whether it has every tensor of the model."""
+        """Whether all tensors of the model are present."""
         self.version = 0
+        """The number of updates that all blocks have had. It is -1 if copying the values failed partway."""
         self.versions: tuple[int, ...] = ()
-        """By block that was asked for; all equal unless the pull was one of `min_version` or `consistency`."""
+        """The version of each requested block. They can differ after a pull with `min_version` or `consistency`."""
         self.age_ms = 0
-        """Of a pull with `consistency`: when their replicas read them, the blocks held everything that had been
-        acknowledged so many milliseconds before, or more."""
+        """After a pull with `consistency`, the maximum age of the blocks when they were read, in milliseconds."""
 
     def digest(self) -> str:
-        """xxh3-128 of the values, in hexadecimal: equal digests are equal bits."""
+        """Return the hexadecimal xxh3-128 hash of the values, to check that weights are bit-identical."""
         if self.whole:
             return digest([self.flat.data.cast("B")]).hex()
         return digest([array.reshape(-1).data.cast("B") for array in self.values()]).hex()
@@ -68,9 +66,14 @@ class StagedWeights(Tensors):
 
 @dataclass(frozen=True, slots=True)
 class Contributed:
-    """What became of a contribution. `weights`: to go on with; `round`: theirs, the next one to contribute to.
-    `counted`: it is part of its round's mean; otherwise it came too late for it, and changed nothing. `members`: whose
-    contributions are, with the weight of each."""
+    """The result of `Model.contribute`.
+
+    Attributes:
+        weights: The weights to continue from.
+        round: The round of these weights, which is the next one to contribute to.
+        counted: Whether the contribution is part of its round's mean. A late contribution changes nothing.
+        members: The weight of each member whose contribution counted.
+    """
 
     weights: Tensors
     round: int
@@ -80,9 +83,14 @@ class Contributed:
 
 @dataclass(frozen=True, slots=True)
 class Pushed:
-    """What became of a push. `version`: that every block has now, `step` + 1 or later. `duplicate`: every block had
-    been applied before this push came, so it changed nothing; `duplicates`: how many had (some, where an earlier life
-    of this rank, or a broken stream, had brought a part)."""
+    """The result of `Model.push`.
+
+    Attributes:
+        step: The step that was pushed.
+        version: The version that every block has reached, at least `step + 1`.
+        duplicates: The number of blocks that had already been applied, for example before this rank restarted.
+        duplicate: Whether all blocks had already been applied, so that the push changed nothing.
+    """
 
     step: int
     version: int

@@ -62,29 +62,33 @@ class DType(IntEnum):
 
 
 class Reduction(IntEnum):
+    """Whether the gradients of the ranks are averaged or summed."""
+
     MEAN = 1
-    """The sum of the contributions divided by their count, in apply."""
+    """The sum of the contributions, divided by their number."""
     SUM = 2
 
 
 class Codec(IntEnum):
-    """How a block of floats is written: little-endian, nothing else. See `codecs.py`."""
+    """An encoding of gradients, weights or log entries as little-endian floats."""
 
     FP32 = 1
     BF16 = 2
-    """The upper half of an fp32: its range, 8 bits of precision."""
+    """bfloat16, which has the range of float32 and 8 bits of precision."""
     FP16 = 3
     """IEEE 754 half precision: up to 65504, 11 bits of precision."""
 
 
 class GradientCodec(IntEnum):
-    """How a gradient may be written, too, which is all that these are for. Numbered on from `Codec`, as one field of a
-    frame has either. What they leave out the worker adds to its next gradient. See `gradient_codecs.py`."""
+    """Lossy codecs, for gradients only. The worker adds the error to its next gradient (error feedback).
+
+    The numbers continue those of `Codec`, because both share one field of a frame.
+    """
 
     INT8 = 4
-    """A byte for each value, and a scale for each 1,024 of them."""
+    """Quantization to one byte per value, with one scale per 1,024 values."""
     TOPK = 5
-    """The 32 largest of each 1,024 values."""
+    """Sparsification to the 32 largest of every 1,024 values."""
 
 
 class Mode(IntEnum):
@@ -128,7 +132,13 @@ def gradient_codec_named(name: str | Codec | GradientCodec, field: str = "codec"
 
 
 class NonFinite(IntEnum):
-    """What a NaN or an infinity in a gradient does. The worker decides for the whole gradient."""
+    """The policy for a gradient that contains NaN or infinity.
+
+    Attributes:
+        REJECT: Raise an error.
+        SKIP: Skip the step on all ranks.
+        ALLOW: Apply the gradient.
+    """
 
     REJECT = 1
     SKIP = 2
@@ -162,7 +172,7 @@ def optimizer_fields(shown: str) -> dict[str, str | float | bool]:
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """A named array. `()` is a scalar; no dimension is 0."""
+    """The name and shape of a tensor. `()` is a scalar, and no dimension may be 0."""
 
     name: str
     shape: tuple[int, ...]
@@ -176,11 +186,11 @@ class TensorSpec:
 
     @property
     def elements(self) -> int:
-        """The product of the shape; each is 4 bytes."""
+        """The number of elements. Each takes 4 bytes."""
         return math.prod(self.shape)
 
     def validate(self, where: str) -> Iterator[Problem]:
-        """What is wrong with it, with `where` in front of each field's name. Raises nothing."""
+        """Yield the invalid fields, with `where` as the prefix of their names. It never raises."""
         yield from name_problems(f"{where}.name", self.name)
         if self.dtype not in tuple(DType):
             yield Problem(f"{where}.dtype", "FLOAT32", str(self.dtype))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import re
 
 from paramserver.wire.optimizers import OPTIMIZERS
 from tools import api
@@ -38,12 +39,15 @@ def test_calls_with_arrays_say_their_shapes() -> None:
     found = [one for one in CALLS if one.name.rpartition(".")[2] in ARRAYS]
     assert len(found) >= 2 * len(ARRAYS) - 1
     without = [one.name for one in found if "shape" not in one.doc and "as of `push_pull`" not in one.doc]
-    spared = {"paramserver.Model.pull_later", "paramserver.Model.wait", "paramserver.aio.Model.push"}
+    spared = {
+        "paramserver.Model.pull_later",
+        "paramserver.Model.wait",
+        "paramserver.Model.push",
+        "paramserver.aio.Model.push",
+    }
     assert set(without) <= spared, "they refer to the call that says so"
 
 
 def test_timeouts_say_their_unit() -> None:
     blocking = [one for one in CALLS if "timeout" in one.shown and ".aio." not in one.name]
-    assert [
-        one.name for one in blocking if "second" not in one.doc and "as of" not in one.doc and "future" not in one.doc
-    ] == []
+    assert [one.name for one in blocking if not re.search("second|as of|as in|future", one.doc, re.IGNORECASE)] == []

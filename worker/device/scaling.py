@@ -17,8 +17,17 @@ from paramserver.worker.errors import InvalidArgument
 
 
 class LossScale:
-    """`value`: what the loss is to be multiplied by now. It doubles after `grow_after` steps that were finite, and
-    halves after one that was not, between `least` and `most`; all three are powers of two. Raises InvalidArgument."""
+    """Dynamic loss scaling for mixed precision with a `Link`.
+
+    Args:
+        value: The initial scale, a power of two. The attribute `value` holds the current scale.
+        grow_after: The scale doubles after this many finite steps. It halves after a step that is not finite.
+        least: The minimum scale, a power of two.
+        most: The maximum scale, a power of two.
+
+    Raises:
+        InvalidArgument: A value is out of range or is not a power of two.
+    """
 
     def __init__(
         self, value: float = 2.0**15, *, grow_after: int = 2000, least: float = 1.0, most: float = 2.0**24
@@ -37,7 +46,7 @@ class LossScale:
         self._finite = 0
 
     def update(self, skipped: bool) -> None:
-        """A step was pushed; `skipped`: its gradient was not finite. A `Link` calls it. Raises nothing."""
+        """Record a step, and whether it was `skipped` as not finite. `Link` calls this method, which never raises."""
         if skipped:
             self.value = max(self._least, self.value / 2)
             self._finite = 0

@@ -67,7 +67,16 @@ class BlockProgress:
 
 
 class Handover:
-    """Made by `Model.begin`. Any thread may put; every tensor once."""
+    """An open step that takes gradients tensor by tensor, as returned by `Model.begin`. It is thread-safe.
+
+    Examples:
+        ```python
+        step = model.begin()
+        for name, gradient in backward_pass():
+            step.put(name, gradient)
+        weights = step.finish().result()
+        ```
+    """
 
     def __init__(
         self,
@@ -85,7 +94,7 @@ class Handover:
         self.step = step
         """The step that is pushed."""
         self.buffer = buffer
-        """name -> float32 array of the tensor's shape: `put(name)` takes what was written here."""
+        """A float32 array of each tensor's shape, by name. `put(name)` submits what you wrote here."""
         self.streamed = streamed
         """Whether each block is sent as soon as it is complete; otherwise all are sent when `finish` is called."""
         # Of the model that opened it: the first raises Closed and Forked, the second takes the numbers of blocks that
@@ -112,18 +121,22 @@ class Handover:
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """Tensors that were not put yet, in the model's order."""
+        """The tensors that have not been put yet, in the model's order."""
         return tuple(self._missing)
 
     def put(self, name: str, gradient: Any = None) -> None:
-        """Give this rank's final gradient of one tensor. Each block is sent as soon as all its tensors were put.
+        """Submit one tensor's final gradient. A block is sent as soon as all its tensors have been put.
 
-        gradient: an array of the tensor's shape, of any float type: NumPy, CuPy, or anything with DLPack; it is copied.
-            None: what was written into `buffer[name]`.
+        Args:
+            name: The tensor's name.
+            gradient: A float array of the tensor's shape (NumPy, CuPy or DLPack), which is copied. If None,
+                `buffer[name]` is used without a copy.
 
-        Raises InvalidArgument (an unknown or frozen tensor, another shape, no floats), NonFinite (by policy; this
-        tensor does not count as put, and those before it still do), FailedPrecondition (put before, or finished),
-        Closed, Forked."""
+        Raises:
+            InvalidArgument: The tensor is unknown or frozen, or the array has the wrong shape or type.
+            NonFinite: The model's policy rejects the values. You can put this tensor again.
+            FailedPrecondition: The tensor was already put, or the step is finished.
+        """
         self._check_open()
         with self._lock:
             self._check(name)
@@ -140,16 +153,22 @@ class Handover:
     def finish(
         self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None
     ) -> Future[Tensors]:
-        """End the step. The future has the weights after it, as that of `push_pull`.
+        """Finish the step.
 
-        partial: whether tensors may be missing. They count as zeros; a block of which none was put is sent as empty.
-        timeout: seconds until the future ends with DeadlineExceeded; None: the client's. Nothing is lost then:
-            `Model.wait()` goes on with the step.
-        buffers: new values of buffers, as in `Model.push_pull`.
+        Args:
+            partial: Allow missing tensors, as in `Model.push_pull`.
+            timeout: Seconds, as in `Model.push_pull`.
+            buffers: New values of buffers, as in `Model.push_pull`.
 
-        Raises at once: InvalidArgument (it names what is missing or wrong; the step stays open), NonFinite and
-        NormTooLarge if they depend on the whole gradient (nothing was sent, and this step has to be begun again),
-        FailedPrecondition (finished before), Closed, Forked. The future raises what that of `push_pull` does."""
+        Returns:
+            A future of the weights after the step, like the future of `Model.push_pull`.
+
+        Raises:
+            InvalidArgument: A tensor is missing or an argument is invalid. The step stays open.
+            NonFinite: A check of the complete gradient failed. Nothing was sent, so begin the step again.
+            NormTooLarge: The norm exceeds `reject_norm`. Nothing was sent, so begin the step again.
+            FailedPrecondition: The step is already finished.
+        """
         self._check_open()
         with self._lock:
             if self._finished:

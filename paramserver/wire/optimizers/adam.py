@@ -134,5 +134,16 @@ def adam(
     epsilon: float = 1e-8,
     weight_decay: float = 0.0,
 ) -> Adam:
-    """Adam (Kingma and Ba, 2015)."""
+    """Adam (Kingma and Ba, 2015), as in `torch.optim.Adam`.
+
+    Args:
+        learning_rate: The step size.
+        beta1: The decay rate of the average of gradients.
+        beta2: The decay rate of the average of squared gradients.
+        epsilon: Added to the denominator; `eps` in PyTorch.
+        weight_decay: The L2 penalty, which is added to the gradient.
+
+    Returns:
+        The optimizer to create a model with.
+    """
     return Adam(learning_rate, beta1, beta2, epsilon, weight_decay)

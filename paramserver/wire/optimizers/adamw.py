@@ -37,5 +37,16 @@ def adamw(
     epsilon: float = 1e-8,
     weight_decay: float = 0.01,
 ) -> AdamW:
-    """Adam with decoupled weight decay (Loshchilov and Hutter, 2019)."""
+    """Adam with decoupled weight decay (Loshchilov and Hutter, 2019), as in `torch.optim.AdamW`.
+
+    Args:
+        learning_rate: The step size.
+        beta1: The decay rate of the average of gradients.
+        beta2: The decay rate of the average of squared gradients.
+        epsilon: Added to the denominator; `eps` in PyTorch.
+        weight_decay: Each step multiplies the weights by 1 - learning_rate * weight_decay.
+
+    Returns:
+        The optimizer to create a model with.
+    """
     return AdamW(learning_rate, beta1, beta2, epsilon, weight_decay)

@@ -91,5 +91,15 @@ class Momentum(OptimizerSpec):
 def momentum(
     learning_rate: float, momentum: float = 0.9, *, nesterov: bool = False, weight_decay: float = 0.0
 ) -> Momentum:
-    """Stochastic gradient descent with (optionally Nesterov's) momentum."""
+    """Stochastic gradient descent with momentum, as in `torch.optim.SGD`.
+
+    Args:
+        learning_rate: The step size.
+        momentum: The momentum factor.
+        nesterov: Whether to use Nesterov momentum.
+        weight_decay: The L2 penalty, which is added to the gradient.
+
+    Returns:
+        The optimizer to create a model with.
+    """
     return Momentum(learning_rate, momentum, nesterov, weight_decay)

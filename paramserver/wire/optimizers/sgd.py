@@ -59,5 +59,13 @@ class Sgd(OptimizerSpec):
 
 
 def sgd(learning_rate: float, *, weight_decay: float = 0.0) -> Sgd:
-    """Plain stochastic gradient descent."""
+    """Stochastic gradient descent, as in `torch.optim.SGD` without momentum.
+
+    Args:
+        learning_rate: The step size.
+        weight_decay: The L2 penalty, which is added to the gradient.
+
+    Returns:
+        The optimizer to create a model with.
+    """
     return Sgd(learning_rate, weight_decay)
