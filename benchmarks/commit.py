@@ -9,7 +9,7 @@ syncs nothing and has its client in the leader's process. A peer that is not ins
 figure is of one run on one machine, so ratios carry over better than figures. The whole run takes about five minutes;
 `--parts` runs some of it alone, and `--quick` all of it for so short that nothing is learnt but that it works.
 
-Owns what is measured, in which order. Must not know: targets, tables.
+Owns what is measured, in which order. Must not know: tables.
 """
 
 from __future__ import annotations
@@ -196,7 +196,6 @@ def run(options: argparse.Namespace) -> Result:
         finally:
             shutil.rmtree(folder, ignore_errors=True)
     result["ratios"] = report.ratios(result["rows"])
-    result["targets"] = report.targets(result)
     result["wall_s"] = round(time.monotonic() - began_s, 1)
     return result
 

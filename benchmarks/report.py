@@ -8,22 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import groupby
+from statistics import median
 from typing import Any, TypeAlias
 
-from benchmarks.common import targets
-from benchmarks.common.markdown import grid, provenance
+from benchmarks.common.markdown import grid, provenance, sourced
 from benchmarks.common.targets import number
-from benchmarks.faults import claims
-from benchmarks.pushpull import report as push_pull
-from paramserver.lab.chaos.result import from_json
 
 Result: TypeAlias = dict[str, Any]
-STALLS = ("kill_leader_p50", "kill_leader_max", "transfer_p50", "pause_leader_p95", "black_hole_p95")
-NOTHING_LOST = ("lost", "duplicated", "stale_reads", "not_identical", "hangs")
-
-
-def _page(lines: Iterable[str], result: Result) -> str:
-    return "\n".join([*lines, "", provenance(result)])
 
 
 def headline(failover: Result, figures: Result) -> str:
@@ -38,53 +29,39 @@ def headline(failover: Result, figures: Result) -> str:
     )
 
 
-def bf16_log(result: Result) -> str:
-    return _page(push_pull.figures(result), result)
-
-
 def _is_usual(row: Result) -> bool:
     kind = (row["system"], row["replicas"], row["codec"], row["model_mb"], row.get("log_codec", "fp32"))
     return kind == ("paramserver", 3, "fp32", 64, "fp32")
 
 
-def failover(result: Result) -> str:
+def ddp(recipe: Result, figures: Result) -> str:
+    """How we compare with DDP in training, and with its all-reduce alone."""
+    goodput = recipe["rows"]["goodput"]
+    calm, killed = (goodput["comparison"][phase] for phase in ("no faults", "with kills"))
+    gloo = [figures["ratios"][f"fp32_64mb_w{workers}_vs_gloo"] for workers in (2, 4)]
     rows = [
-        (f"stall, median of {len(result['kills'])} kills", result["median_stall_ms"]),
-        ("stall, worst", result["worst_stall_ms"]),
-        ("step, median", result["median_step_ms"]),
+        ("Training a small GPT-2, no faults", f"DDP, checkpoint every {calm['interval']} steps", calm["ratio"]),
+        ("Training, a worker killed every 30 s", f"DDP, checkpoint every {killed['interval']} steps", killed["ratio"]),
+        ("Exchanging 64 MB, 2 workers", "gloo all-reduce", gloo[0]),
+        ("Exchanging 64 MB, 4 workers", "gloo all-reduce", gloo[1]),
     ]
-    return _page(grid(("two workers, a data group's leader killed", "ms"), rows), result)
-
-
-def stalls(results: Iterable[Result]) -> str:
-    """Of runs of `paramserver chaos run`: how long training stands still, and that nothing else came of it."""
-    runs = [from_json(one) for one in results]
-    judged = {row["name"]: row for row in claims.judged(runs)}
-    lines = targets.table(judged[name] for name in (*STALLS, *NOTHING_LOST))
-    machine = runs[0].machine
-    return "\n".join(
-        [
-            *lines,
-            "",
-            "; ".join(f"`{run.replay}`, {run.summary.faults} faults" for run in runs)
-            + f"; {machine['cpu']}, {machine['cores']} cores, durability {runs[0].durability}.",
-        ]
-    )
+    head = ("Workload", "Baseline", "Throughput relative to the baseline")
+    return "\n".join(grid(head, ((what, other, f"{ratio:.2f}") for what, other, ratio in rows)))
 
 
 def overload(results: Sequence[Result]) -> str:
-    head = ("load", "MB/s", "goodput to its peak", "leader changes", "a server's memory, MB", "MB a minute")
+    head = ("Load", "MB/s", "Share of peak", "Leader changes", "Server memory, MB", "Growth, MB/min")
     rows = []
     for result in results:
         memory, lag = result["memory"].values(), result["loop_lag_ms"].values()
         if result["mode"] == "overload":
-            load, speed = "{peak} clients, then {overload}".format(**result["clients"]), result["goodput_mb_per_s"]
+            load, speed = "{overload} clients".format(**result["clients"]), result["goodput_mb_per_s"]
         else:
             load, speed = f"{result['workers']} workers", result["mb_per_s"]
         cells = [load, speed, result.get("goodput_ratio"), result["leader_changes"]]
         cells += [_span(one[key] for one in memory) for key in ("mb_end", "mb_per_minute")]
-        rows.append(cells + [_span(one[key] for one in lag) for key in ("p50", "p99", "max")])
-    return _page(grid((*head, "lag of the loop, ms: p50", "p99", "max"), rows), results[0])
+        rows.append(cells + [round(max(one[key] for one in lag)) for key in ("p50", "max")])
+    return sourced(grid((*head, "Median event loop lag, ms", "Worst, ms"), rows), results[0])
 
 
 def _span(values: Iterable[float]) -> str:
@@ -94,48 +71,89 @@ def _span(values: Iterable[float]) -> str:
 
 def client_overhead(result: Result) -> str:
     rows = [
-        ("step, median, ms", result["public_ms"], result["bare_ms"]),
-        ("CPU of the client's process a step, median, ms", result["public_cpu_ms"], result["bare_cpu_ms"]),
+        ("Step", round(result["public_ms"], 1), round(result["bare_ms"], 1)),
+        ("Client CPU time per step", round(result["public_cpu_ms"], 1), round(result["bare_cpu_ms"], 1)),
     ]
-    return _page([*grid(("", "public API", "bare"), rows), "", *targets.table([result["figure"]])], result)
+    return sourced(grid((f"Median of {result['pairs']}, ms", "Public API", "Engine alone"), rows), result)
 
 
 def overlap(result: Result) -> str:
     rows = [
-        ("the backward pass alone", result["compute_ms"]),
-        ("a step, handed over layer by layer", result["overlap_ms"]),
-        ("the backward pass, then `push_pull` of everything", result["behind_ms"]),
-        ("communication alone", result["communication_ms"]),
+        ("Backward pass alone", "compute_ms"),
+        ("Communication alone", "communication_ms"),
+        ("Backward pass, then `push_pull`", "behind_ms"),
+        ("Gradients submitted layer by layer", "overlap_ms"),
     ]
-    return _page([*grid(("median", "ms"), rows), "", *targets.table([result["figure"]])], result)
+    head = ("Step", f"Median of {result['rounds']}, ms")
+    return sourced(grid(head, ((what, round(result[key])) for what, key in rows)), result)
+
+
+def _spread(values: Sequence[float]) -> str:
+    return f"{median(values):,.0f} ({max(values):,.0f})"
 
 
 def publish(result: Result) -> str:
-    return _page(targets.table(result["figures"]), result)
+    parts, figures = result["parts"], {one["name"]: one["value"] for one in result["figures"]}
+    times: dict[str, dict[str, list[float]]] = {}
+    for row in parts["speed"]["rounds"]:
+        times.setdefault(row["system"], {}).setdefault(row["order"], []).append(row["read_ms"])
+    names = {"ours": "paramserver", "redis": "Redis", "folder": "Shared directory"}
+    head = (f"Median (worst) of {len(times['ours']['step'])}, ms", "After one optimizer step", "All weights new")
+    rows = ([names[name], _spread(one["step"]), _spread(one["renewed"])] for name, one in times.items())
+    crowd, faulty = parts["crowd"], parts["faults"]
+    delta = (
+        f"- The delta of one optimizer step is {figures['smaller']} times smaller than the weights. A reader applies "
+        f"and verifies it in {figures['applied_ms']:.0f} ms."
+    )
+    joining = (
+        f"- While 64 readers join, the median publish takes {figures['crowded']:.1f} times as long (worst: "
+        f"{max(crowd['meanwhile_ms']):,.0f} ms), or {figures['crowded_apart']:.1f} times if the readers have their own "
+        f"core. {figures['unserved']:.0f} readers failed."
+    )
+    kills = (
+        f"- During {sum(faulty['killed'].values())} kills of leaders, readers and the trainer, {faulty['reads']:,} "
+        f"reads returned {faulty['mixed']} unpublished versions, went back {faulty['back']} times, and missed "
+        f"{faulty['lost']} acknowledged versions."
+    )
+    return sourced([*grid(head, rows), "", delta, joining, kills], result)
 
 
-def judged(result: Result) -> str:
-    """Of a benchmark whose targets say all of it."""
-    return _page(targets.table(result["targets"]), result)
+def credentials(result: Result) -> str:
+    values = {one["name"]: one["value"] for one in result["targets"]}
+    rows = (
+        [row["event"].capitalize(), row["times"], round(row["step_ms"]["p50"]), round(row["longest_step_ms"])]
+        for row in result["rows"]
+    )
+    found = (
+        f"Of {result['acknowledged']:,} acknowledged pushes, {values['lost']:.0f} were lost and "
+        f"{values['duplicated']:.0f} duplicated. A revoked token stopped working within {values['cut_off_ms']:.0f} ms."
+    )
+    return sourced([*grid(("Event", "Samples", "Median step, ms", "Worst, ms"), rows), "", found], result)
+
+
+def scrapes(result: Result) -> str:
+    found = f"A metrics scrape of a server with {result['models']} models takes {result['cpu_ms']:.1f} ms of CPU time."
+    return sourced([found], result)
 
 
 def many_models(result: Result) -> str:
     rows = [
-        ("memory of a server, MB", result["memory_mb_a_server"]),
-        ("list all of them, s", result["list_s"]),
-        ("open one, s", result["open_s"]),
-        ("open one after the leader of group 0 was killed, s", result["open_after_failover_s"]),
-        ("the same, worst", result["open_after_failover_s_worst"]),
-        ("create all of them, s", result["create_s"]),
-        ("delete all of them, s", result["delete_s"]),
+        ("Additional memory per server, MB", "memory_mb_a_server"),
+        ("Create all, s", "create_s"),
+        ("List all, s", "list_s"),
+        ("Open one, s", "open_s"),
+        ("Open one after the metadata group's leader is killed, median, s", "open_after_failover_s"),
+        ("The same, worst, s", "open_after_failover_s_worst"),
+        ("Delete all, s", "delete_s"),
     ]
-    return _page(grid((f"{result['models']} models of {result['model_bytes']} bytes", ""), rows), result)
+    head = (f"{result['models']:,} models of {result['model_bytes']} bytes", "Result")
+    return sourced(grid(head, ((what, result[key]) for what, key in rows)), result)
 
 
 def core_step(result: Result) -> str:
-    head = ("entries a message", "on their way", "bytes", "messages/s", "with all that they bring about", "commits/s")
+    head = ("Entries per message", "In flight", "Bytes", "Messages/s", "Messages/s in total", "Commits/s")
     keys = ("entries_at_a_time", "pipelined", "bytes", "messages_per_s", "all_messages_per_s", "commits_per_s")
-    return _page(grid(head, ([row[key] for key in keys] for row in result["rows"])), result)
+    return sourced(grid(head, ([row[key] for key in keys] for row in result["rows"])), result)
 
 
 def codecs(result: Result) -> str:
@@ -149,7 +167,7 @@ def codecs(result: Result) -> str:
         )
         for row in result["rows"]
     ]
-    return _page(grid((*head, "mean as `log_codec`"), rows), result)
+    return "\n".join([*grid((*head, "mean as `log_codec`"), rows), "", provenance(result)])
 
 
 def models(result: Result) -> str:
@@ -160,7 +178,7 @@ def models(result: Result) -> str:
         times.setdefault(network, {})[f"batch {row['batch']}"] = f"{number(row['min_ms'])} ({number(row['median_ms'])})"
     batches = list(next(iter(times.values())))
     rows = [[network, *(found[batch] for batch in batches)] for network, found in times.items()]
-    return _page(grid(("ms: least (median)", *batches), rows), result)
+    return sourced(grid(("Minimum (median), ms", *batches), rows), result)
 
 
 def learned(result: Result) -> str:
@@ -170,4 +188,4 @@ def learned(result: Result) -> str:
         runs = [one["accuracy"] for one in found]
         spans = [f"{min(one[step] for one in runs):.1%} to {max(one[step] for one in runs):.1%}" for step in runs[0]]
         rows.append([network.upper(), *spans])
-    return _page(grid(("steps", *result["accuracy"][0]["accuracy"]), rows), result)
+    return sourced(grid(("Accuracy after steps", *result["accuracy"][0]["accuracy"]), rows), result)

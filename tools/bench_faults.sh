@@ -9,4 +9,5 @@ trap 'rm -rf "$ours"' EXIT
 .venv/bin/paramserver chaos run --plan benchmarks/faults/peers/ours.json --out "$ours/run" || test $? -eq 1
 cp "$ours/run/chaos.json" "$out/faults_ours.json"
 .venv/bin/python -m benchmarks.faults.peers --out "$out/faults_peers.json" "$@" >/dev/null
+.venv/bin/python -m benchmarks.charts
 .venv/bin/python -m tools.tables write

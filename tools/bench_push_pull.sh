@@ -21,6 +21,6 @@ suite memory "$@"
 suite sweep --peers torch-rpc "$@"
 echo "== terms" >&2
 .venv/bin/python -m benchmarks.terms --out "$out/terms.json" >/dev/null || status=1
-.venv-peers/bin/python -m benchmarks.pushpull.plots "$out" || status=1
+.venv/bin/python -m benchmarks.charts || status=1
 .venv/bin/python -m tools.tables write || status=1
 exit "$status"

@@ -10,49 +10,51 @@ them back. Must not know: what a block looks like, how anything is measured.
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from benchmarks import report
 from benchmarks.commits import report as commits
+from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
+from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
 from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import report as recipe
 from tests.mutations import catalogue
 
 ROOT = Path(__file__).resolve().parents[1]
-RESULTS = ROOT / "benchmarks/results"
 PUSH_PULL = ROOT / "docs/benchmarks"
 BLOCK = re.compile(r"<!-- (\S+): begin -->\n(.*?)<!-- \1: end -->", re.DOTALL)
 
 
-def stored(name: str, folder: Path = RESULTS) -> Any:
-    return json.loads((folder / f"{name}.json").read_text(encoding="utf-8"))
-
-
 BLOCKS: dict[str, Callable[[], str]] = {
-    "headline": lambda: report.headline(stored("failover"), stored("push_pull-lanes", PUSH_PULL)),
-    "failover": lambda: report.failover(stored("failover")),
-    "stalls": lambda: report.stalls([stored("chaos_kill_leader"), stored("chaos_handed_over_and_silent")]),
+    "headline": lambda: report.headline(stored("failover"), stored("push_pull-lanes")),
+    "ddp": lambda: report.ddp(stored("recipe"), stored("push_pull-figures")),
+    "failover": faults.failover,
+    "soak": faults.soak,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "commit": lambda: commits.table(stored("commit")),
-    "push-pull": lambda: push_pull.page(push_pull.load(PUSH_PULL), PUSH_PULL),
+    "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),
+    "push-pull-peers": lambda: push_pull.peers(stored("push_pull-figures")),
+    "push-pull-tls": lambda: push_pull.table(stored("push_pull-tls")),
+    "push-pull-stalls": lambda: push_pull.table(stored("push_pull-stalls")),
+    "push-pull-tensors": lambda: push_pull.table(stored("push_pull-tensors")),
+    "push-pull-pulls": lambda: push_pull.table(stored("push_pull-pulls")),
+    "push-pull-memory": lambda: push_pull.table(stored("push_pull-memory")),
+    "push-pull-terms": lambda: push_pull.table(stored("terms")),
     "diloco": lambda: diloco.page(diloco.load(PUSH_PULL / "diloco.json")),
     "beside-torchft": lambda: diloco.for_readme(diloco.load(PUSH_PULL / "diloco.json")),
     "recipe": lambda: recipe.page(stored("recipe")),
-    "bf16-log": lambda: report.bf16_log(stored("push_pull_bf16_log")),
     "overload": lambda: report.overload([stored("overload"), stored("overload_workers")]),
     "client-overhead": lambda: report.client_overhead(stored("client_overhead")),
     "overlap": lambda: report.overlap(stored("overlap")),
     "publish": lambda: report.publish(stored("publish")),
-    "credentials": lambda: report.judged(stored("credentials")),
-    "scrapes": lambda: report.judged(stored("scrapes")),
-    "many-models": lambda: report.many_models(stored("many_models", PUSH_PULL)),
+    "credentials": lambda: report.credentials(stored("credentials")),
+    "scrapes": lambda: report.scrapes(stored("scrapes")),
+    "many-models": lambda: report.many_models(stored("many_models")),
     "codecs": lambda: report.codecs(stored("codecs")),
     "core-step": lambda: report.core_step(stored("core_step")),
     "models": lambda: report.models(stored("models")),

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from benchmarks.common.machine import PACKAGES
 from benchmarks.common.targets import number
 
 
@@ -32,3 +33,19 @@ def provenance(result: dict[str, Any]) -> str:
         f"`{command}`{seconds}; {machine['cpu']}, {machine['cores']} cores, {machine['memory_gb']} GB, "
         f"Linux {machine['kernel']}; {named}."
     )
+
+
+def source(result: dict[str, Any]) -> str:
+    """A shorter `provenance`: the command, the processor, and the versions of the other systems."""
+    machine, versions = result["machine"], result["versions"] | result.get("peers", {})
+    others = "".join(f", {name} {version}" for name, version in versions.items() if name not in ("python", *PACKAGES))
+    command = re.sub(r" --out \S+", "", result["command"])
+    return f"Source: `{command}` ({machine['cpu']}, {machine['cores']} cores{others})."
+
+
+def sourced(lines: Iterable[str], result: dict[str, Any]) -> str:
+    """A block of the documentation: `lines`, what could not be measured, and the source."""
+    missing = [
+        f"Not measured: {what} ({why.strip().splitlines()[0]})." for what, why in result.get("missing", {}).items()
+    ]
+    return "\n".join([*lines, "", *missing, source(result)])

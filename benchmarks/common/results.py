@@ -6,6 +6,15 @@ import json
 from pathlib import Path
 from typing import Any
 
+ROOT = Path(__file__).resolve().parents[2]
+DIRECTORIES = (ROOT / "benchmarks/results", ROOT / "docs/benchmarks")
+
+
+def stored(name: str) -> Any:
+    """The stored result `name`.json."""
+    paths = [directory / f"{name}.json" for directory in DIRECTORIES]
+    return json.loads(next(filter(Path.exists, paths), paths[0]).read_text(encoding="utf-8"))
+
 
 def write(result: dict[str, Any], out: str | None) -> None:
     print(json.dumps(result, indent=2), flush=True)

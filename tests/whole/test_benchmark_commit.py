@@ -20,9 +20,7 @@ def steady_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commit, "QUIET_S", 0.5)
 
 
-def test_its_quick_slice_measures_commits_kills_transfers_and_idle_groups_and_judges_every_target(
-    tmp_path: Path,
-) -> None:
+def test_its_quick_slice_measures_commits_kills_transfers_and_idle_groups(tmp_path: Path) -> None:
     out = tmp_path / "commit.json"
     result = commit.run(commit.parsed(["--quick", "--parts", "ours,kills,transfers,idle", "--out", str(out)]))
     rows = {(row["mode"], row["bytes"], row["in_flight"]): row for row in result["rows"]}
@@ -39,9 +37,6 @@ def test_its_quick_slice_measures_commits_kills_transfers_and_idle_groups_and_ju
     assert result["kills"]["count"] == 2
     assert result["transfers"]["count"] + len(result["transfers"]["refused"]) == 2
     assert len(result["idle"]["cpu_percent_of_a_core"]) == 3
-    measured = {target["name"]: target for target in result["targets"] if target["value"] is not None}
-    assert {"kills_median_ms", "kills_worst_ms", "transfers_median_ms", "idle_percent"} <= set(measured)
-    assert all(target["met"] in (True, False) for target in measured.values())
     assert report.table(json.loads(json.dumps(result)))
 
 
@@ -65,26 +60,15 @@ def test_all_nodes_apply_what_was_acknowledged(tmp_path: Path) -> None:
         wait_for(lambda: len(set(map(servers.count, servers.nodes))) == 1, "equal counts", 30)
 
 
-def test_targets_are_judged_by_ratio_and_by_figure() -> None:
-    def row(system: str, size: int, inflight: int, p50_ms: float | None, rate: float) -> dict[str, object]:
-        named = {"system": system, "mode": "stream", "durability": "fsync", "bytes": size, "in_flight": inflight}
-        return {**named, "ops_per_s": rate, "mb_per_s": rate, "p50_ms": p50_ms, "p90_ms": p50_ms, "p99_ms": p50_ms}
+def test_only_unary_calls_are_compared_with_etcd() -> None:
+    def row(system: str, mode: str, inflight: int, rate: float) -> dict[str, object]:
+        return {"system": system, "mode": mode, "bytes": 100, "in_flight": inflight, "ops_per_s": rate}
 
     rows = [
-        *(row("paramserver", 100, 1, 1.2, 800), row("etcd", 100, 1, 1.0, 900)),
-        *(row("paramserver", 100, 32, 4.0, 500), row("etcd", 100, 32, 4.0, 1000)),
-        *(row("paramserver", MIB, 16, 4.0, 300), row("pysyncobj", MIB, 16, None, 0.0)),
+        *(row("paramserver", "stream", 32, 9000), row("paramserver", "unary", 32, 800), row("etcd", "unary", 32, 4000)),
+        *(row("paramserver", "stream", 1, 400), row("etcd", "unary", 1, 600)),
     ]
-    found = {
-        one["name"]: one for one in report.targets({"rows": rows, "kills": {"median_ms": 25.0, "worst_ms": 500.0}})
-    }
-    assert (found["etcd_100b_1_p50"]["value"], found["etcd_100b_1_p50"]["met"]) == (1.2, True)
-    assert found["etcd_100b_1_p50"]["aim_met"] is False
-    assert (found["etcd_100b_32_ops"]["value"], found["etcd_100b_32_ops"]["met"]) == (0.5, False)
-    assert (found["pysyncobj_1mib_mb_s"]["value"], found["pysyncobj_1mib_mb_s"]["met"]) == (None, True)
-    assert found["kills_median_ms"]["aim_met"] is True
-    assert found["kills_worst_ms"]["met"] is False
-    assert found["idle_percent"]["met"] is None
+    assert report.ratios(rows) == {"unary_100b_32_vs_etcd": 0.2}
 
 
 def test_messages_of_the_benchmark_survive_the_wire() -> None:

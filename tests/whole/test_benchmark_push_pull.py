@@ -41,14 +41,14 @@ def test_its_quick_slice_measures_ours_beside_one_replica_and_names_peers_that_a
         "torch-rpc-plain fp32_1mb_w2": environment.INSTALL,
         "redis fp32_1mb_w2": redis.INSTALL,
     }
-    assert report.page([json.loads(json.dumps(result))])
+    assert report.table(json.loads(json.dumps(result)))
 
 
 def test_the_quick_slice_of_pulls_works() -> None:
     pulls = push_pull.run(push_pull.parsed(["--suite", "pulls", "--quick"]))
     assert pulls["rows"]
     assert all(row["pulls_only"] and row["mb_per_s"] > 0 for row in pulls["rows"])
-    assert report.page([pulls])
+    assert report.table(pulls)
 
 
 def test_the_quick_slice_of_stalls_kills_a_leader_and_says_how_long_that_took() -> None:
@@ -57,7 +57,7 @@ def test_the_quick_slice_of_stalls_kills_a_leader_and_says_how_long_that_took() 
     assert set(lag["loop_lag_ms"]) == {"1", "2", "3"}
     assert len(kills["kills"]) == 1
     assert kills["worst_stall_ms"] >= 0
-    assert report.page([result])
+    assert report.table(result)
 
 
 def test_links_delay_what_goes_between_servers() -> None:

@@ -16,22 +16,17 @@ from pathlib import Path
 from statistics import median
 from typing import Any, TypeAlias
 
-from benchmarks.common import targets
-from benchmarks.common.markdown import provenance
+from benchmarks.common.markdown import grid, source
 from benchmarks.faults.peers.judge import ENDED, ERROR, HANG, NOTHING
 from benchmarks.faults.peers.system import KILL_SERVER, KILL_WORKER, KINDS, PAUSE_SERVER
 
 Row: TypeAlias = dict[str, Any]
 OURS = "paramserver"
 OUR_KINDS = {"kill_leader": KILL_SERVER, "pause_leader": PAUSE_SERVER, "kill_worker": KILL_WORKER}
-OUR_LABEL = (
-    "three servers, two loads of two ranks each; the drill is a run of `paramserver chaos run` (fsync of a majority; "
-    "synchronous steps)"
-)
 SAID = {
-    KILL_SERVER: "server, leader or primary killed (-9)",
-    PAUSE_SERVER: "the same stopped for {pause_s:g} s (SIGSTOP)",
-    KILL_WORKER: "worker killed (-9)",
+    KILL_SERVER: "Server killed",
+    PAUSE_SERVER: "Server paused for {pause_s:g} s",
+    KILL_WORKER: "Worker killed",
 }
 
 
@@ -60,43 +55,28 @@ def from_chaos(result: dict[str, Any]) -> list[Row]:
     return rows
 
 
+def episodes(result: dict[str, Any], ours: dict[str, Any] | None) -> list[Row]:
+    found: list[Row] = ([] if ours is None else from_chaos(ours)) + result["episodes"]
+    return found
+
+
 def page(result: dict[str, Any], ours: dict[str, Any] | None) -> str:
-    episodes = ([] if ours is None else from_chaos(ours)) + result["episodes"]
+    every = episodes(result, ours)
+    head = ("System", "Runs", "Script sees", "Median (worst) stall, ms", "Lost updates", "Duplicated", "Resumes")
     lines = []
     for fault in KINDS:
-        lines += [f"**{heading(fault, result)}**", "", *long_table(fault, episodes), ""]
-    labels = {name: f"{one['label']} ({one['durability']}; {one['load']})" for name, one in result["peers"].items()}
-    if ours is not None:
-        labels = {OURS: OUR_LABEL, **labels}
-    lines += [f"- {name}: {label}" for name, label in labels.items()]
-    lines += ["", *(f"Not run: {name}: `{how}`." for name, how in result["missing"].items())]
-    invalid = [one for one in episodes if "invalid" in one]
-    lines += [f"Invalid: {one['peer']}, {one['fault']}, seed {one['seed']}." for one in invalid]
-    settings = result["settings"]
-    explained = (
-        f"Lost and twice: updates a run. A hang: nothing for {settings['hang_s']:g} s. A killed worker is started "
-        f"again after {settings['worker_back_s']:g} s."
-    )
-    lines += ["", explained, "", provenance(result | {"peers": {}})]
-    if ours is not None:
-        lines.append(f"Ours: `{ours['command']}`, seed {ours['seed']}.")
-    return "\n".join(lines)
+        rows = (
+            [name, len(found), sees(found), stall(found), lost(found), twice(found), goes_on(found)]
+            for name, found in grouped(fault, every)
+        )
+        lines += [f"### {heading(fault, result)}", "", *grid(head, rows), ""]
+    lines += [f"Not run: {name}: `{how}`." for name, how in result["missing"].items()]
+    lines += [f"Invalid: {one['peer']}, {one['fault']}, seed {one['seed']}." for one in every if "invalid" in one]
+    return "\n".join([*lines, source(result | {"peers": {}})])
 
 
 def heading(fault: str, result: dict[str, Any]) -> str:
-    said = SAID[fault].format(**result["settings"])
-    return said[0].upper() + said[1:]
-
-
-def long_table(fault: str, episodes: Iterable[Row]) -> list[str]:
-    lines = [
-        "| system | runs | your script sees | after ms | stands still ms: median, max | lost | twice | goes on |",
-        "|---|---|---|---|---|---|---|---|",
-    ]
-    for name, found in grouped(fault, episodes):
-        cells = [name, len(found), sees(found), after(found), stall(found), lost(found), twice(found), goes_on(found)]
-        lines.append("| " + " | ".join(map(str, cells)) + " |")
-    return lines
+    return SAID[fault].format(**result["settings"])
 
 
 def grouped(fault: str, episodes: Iterable[Row]) -> list[tuple[str, list[Row]]]:
@@ -114,9 +94,9 @@ def sees(found: Sequence[Row]) -> str:
     parts = []
     for seen, count in Counter(one["seen"] for one in found).most_common():
         what = Counter(one["what"] for one in found if one["seen"] == seen and one["what"])
-        said = {NOTHING: "nothing", ERROR: "an error", HANG: "a hang", ENDED: "its end"}[seen]
+        said = {NOTHING: "nothing", ERROR: "an error", HANG: "a hang", ENDED: "termination"}[seen]
         if what:
-            text = what.most_common(1)[0][0]
+            text = what.most_common(1)[0][0].partition(":")[0]
             said = f"`{escaped(text)}`"
         parts.append(said + (f" ({count} of {len(found)})" if count < len(found) else ""))
     return ", ".join(parts)
@@ -127,20 +107,15 @@ def escaped(text: str) -> str:
     return "".join(one if one.isprintable() and one not in "|`<>" else " " for one in text)
 
 
-def after(found: Sequence[Row]) -> str:
-    times = [one["after_ms"] for one in found if one["after_ms"] is not None]
-    return targets.number(round(median(times))) if times else "-"
-
-
 def stall(found: Sequence[Row]) -> str:
     times = [one["stall_ms"] for one in found if one["stall_ms"] is not None]
-    return f"{median(times):,.0f}, {max(times):,.0f}" if times else "for good"
+    return f"{median(times):,.0f} ({max(times):,.0f})" if times else "permanent"
 
 
 def lost(found: Sequence[Row]) -> str:
     if all(one["restarted"] for one in found):
         redone = [one["steps_redone"] for one in found]
-        return f"{span(redone)} steps done again"
+        return f"{span(redone)} steps repeated"
     if all(one["lost"] is None for one in found):
         return "all"
     known = [one["lost"] for one in found if one["lost"] is not None]
@@ -154,9 +129,9 @@ def twice(found: Sequence[Row]) -> str:
 
 def goes_on(found: Sequence[Row]) -> str:
     if all(one["restarted"] for one in found):
-        return "restarted from a checkpoint"
+        return "from a checkpoint"
     count = sum(one["goes_on"] for one in found)
-    return {len(found): "by itself", 0: "no: the job must be restarted"}.get(count, f"{count} of {len(found)}")
+    return {len(found): "automatically", 0: "no"}.get(count, f"{count} of {len(found)}")
 
 
 def span(values: Sequence[int]) -> str:

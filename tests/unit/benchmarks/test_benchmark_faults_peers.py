@@ -114,14 +114,16 @@ def episode(**changes: Any) -> dict[str, Any]:
 
 
 def test_cells_say_what_was_seen_and_never_call_what_is_not_known_nothing() -> None:
-    error = episode(seen="error", what="Broken: <b>|x|</b>", after_ms=3.4, goes_on=False, stall_ms=None, lost=None)
-    assert report.sees([error]) == "`Broken:  b  x  /b `"
-    assert report.sees([error, episode(), episode()]) == "nothing (2 of 3), `Broken:  b  x  /b ` (1 of 3)"
-    assert (report.lost([error]), report.stall([error]), report.after([error])) == ("all", "for good", "3")
+    error = episode(
+        seen="error", what="Broken <b>|x|</b>: detail", after_ms=3.4, goes_on=False, stall_ms=None, lost=None
+    )
+    assert report.sees([error]) == "`Broken  b  x  /b `"
+    assert report.sees([error, episode(), episode()]) == "nothing (2 of 3), `Broken  b  x  /b ` (1 of 3)"
+    assert (report.lost([error]), report.stall([error])) == ("all", "permanent")
     assert report.lost([error, episode(lost=4)]) == "4; all in 1 of 2"
-    assert report.goes_on([error]) == "no: the job must be restarted"
+    assert report.goes_on([error]) == "no"
     assert report.goes_on([error, episode()]) == "1 of 2"
-    assert report.lost([episode(restarted=True, steps_redone=7)]) == "7 steps done again"
+    assert report.lost([episode(restarted=True, steps_redone=7)]) == "7 steps repeated"
 
 
 def test_rows_of_ours_come_from_a_chaos_run_and_leave_out_what_is_invalid() -> None:

@@ -1,6 +1,5 @@
 """What benchmarks make of recorded steps: rates, ratios, the floor, batches that fit into memory."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -158,22 +157,12 @@ def test_flags_that_mean_nothing_are_refused(flags: list[str]) -> None:
     assert ended.value.code == 2
 
 
-def test_targets_are_judged_by_ratios_and_rows() -> None:
-    row = rows.row(turns("paramserver", [100.0], replicas=3, workers=1)) | {"model_mb": 1}
-    row["step_ms"] = {"p50": 5.0, "p99": 9.0}
-    result = {
-        "suite": "figures",
-        "rows": [row],
-        "ratios": {"fp32_64mb_w2_vs_skeleton": 0.6, "fp32_64mb_w1_vs_skeleton": 0.71},
-    }
-    lag, smaller = {"model_mb": 64, "workers": 8, "loop_lag_p99_ms": 21.0}, {"model_mb": 1, "workers": 8}
-    kills = {"model_mb": 64, "workers": 2, "median_stall_ms": 40.0}
-    stalls = {"suite": "stalls", "rows": [lag, smaller | {"loop_lag_p99_ms": 1.0}, kills], "ratios": {}}
-    judged = {one["name"]: one for one in report.targets([result, stalls])}
-    assert judged["fp32_64mb_w2_vs_skeleton"]["met"] is False
-    assert judged["fp32_64mb_w1_vs_skeleton"]["met"] is True
-    assert judged["fp32_64mb_w4_vs_skeleton"]["met"] is None
-    assert judged["loop_lag_64mb_w8_p99_ms"]["met"] is False
-    assert judged["stall_64mb_w2_median_ms"]["aim_met"] is True
-    assert (judged["step_1mb_w1_p50_ms"]["met"], judged["step_1mb_w1_p50_ms"]["aim_met"]) == (True, False)
-    json.dumps(judged)
+def test_a_table_shows_each_case_with_the_systems_that_took_turns_with_it() -> None:
+    def row(system: str, rate: float, replicas: int) -> dict[str, object]:
+        return rows.row(turns(system, [rate], replicas=replicas, workers=1)) | {"model_mb": 1}
+
+    first = [row("paramserver", 100.0, 3), row("paramserver", 200.0, 1), row("gloo", 300.0, 1)]
+    second = [row("paramserver", 400.0, 1), row("gloo", 500.0, 1)]
+    head, _, *lines = (line.strip("| ").split(" | ") for line in report.figures({"rows": first + second}))
+    assert head[-2:] == ["paramserver, 1 replica: MB/s", "gloo: MB/s"]
+    assert [(line[4], *line[-2:]) for line in lines] == [("100", "200", "300"), ("400", "-", "500")]

@@ -1,0 +1,133 @@
+"""Draws the charts of docs/benchmarks from the stored results.
+
+    python -m benchmarks.charts
+
+Must not know: how anything is measured.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from statistics import median
+from typing import Any
+
+from matplotlib.figure import Figure
+from matplotlib.layout_engine import ConstrainedLayoutEngine
+
+from benchmarks.commits import report as commits
+from benchmarks.common.results import ROOT, stored
+from benchmarks.faults import report as faults
+from benchmarks.pushpull import report as push_pull
+
+OURS, OTHER = "#1f6fb2", "#9aa3ab"
+
+
+def _figure(rows: int, columns: int, height: float, title: str, **options: Any) -> tuple[Figure, Any]:
+    figure = Figure(figsize=(10, height), dpi=120, layout=ConstrainedLayoutEngine(h_pad=0.08, w_pad=0.1))
+    figure.suptitle(title, fontweight="bold")
+    panels = figure.subplots(rows, columns, squeeze=False, **options).ravel()
+    for axes in panels:
+        axes.spines[["top", "right"]].set_visible(False)
+    return figure, panels
+
+
+def _bars(axes: Any, values: Mapping[str, float], title: str, unit: str, digits: int = 0) -> None:
+    colors = [OURS if name.startswith("paramserver") else OTHER for name in values]
+    axes.bar_label(axes.barh(list(values), list(values.values()), color=colors), fmt=f"{{:,.{digits}f}}", padding=3)
+    axes.invert_yaxis()
+    axes.margins(x=0.18)
+    axes.set_title(title, fontsize="medium")
+    axes.set_xlabel(unit, fontsize="small")
+
+
+def overview() -> Figure:
+    goodput = stored("recipe")["rows"]["goodput"]
+    figure, panels = _figure(2, 2, 5.9, "paramserver (3 replicas, fsync) compared with PyTorch DDP")
+    names = {system: system.replace(" every", "\nevery") for system in goodput["recovery"]}
+    phases = {"no faults": "Training without faults", "with kills": "Training, a worker killed every 30 s"}
+    for axes, (phase, title) in zip(panels, phases.items(), strict=False):
+        rates = {
+            name: goodput["measurements"][f"useful steps per minute, {phase}, {system}"]["mean"]
+            for system, name in names.items()
+        }
+        _bars(axes, rates, title, "useful steps per minute (higher is better)")
+    panels[1].set_xlim(panels[0].get_xlim())
+    stalls = {name: goodput["recovery"][system]["longest_stall_s"] for system, name in names.items()}
+    _bars(panels[2], stalls, "Longest stall after a worker is killed", "seconds (lower is better)", 1)
+    steps: dict[str, float] = {}
+    for row in stored("push_pull-figures")["rows"]:
+        name = {("paramserver", 3): "paramserver", ("gloo", 1): "gloo all-reduce"}.get((row["system"], row["replicas"]))
+        if name and (row["model_mb"], row["codec"]) == (64, "fp32") and row["workers"] > 1:
+            steps.setdefault(f"{name}\n{row['workers']} workers", row["step_ms"]["p50"])
+    _bars(panels[3], steps, "Exchanging 64 MB, no computation", "median ms per step (lower is better)")
+    figure.supxlabel(
+        f"Training: a two-layer GPT-2, 2 workers, 3 kills. All processes share {goodput['machine']['cores']} CPU "
+        "cores; there is no GPU and no network.",
+        fontsize="small",
+    )
+    return figure
+
+
+def failover() -> Figure:
+    figure, (axes,) = _figure(1, 1, 4.2, "How long training stalls when the leader changes")
+    found = faults.series()
+    for at, one in enumerate(found):
+        first = at == 0
+        axes.scatter(one.stalls_ms, [at] * len(one.stalls_ms), color=OURS, alpha=0.4, label="one fault" * first)
+        axes.scatter(median(one.stalls_ms), at, color="black", marker="|", s=300, label="median" * first)
+        axes.annotate(f"{max(one.stalls_ms):.0f}", (max(one.stalls_ms), at), (7, -3), textcoords="offset points")
+    axes.set_yticks(range(len(found)), [f"{one.fault} ({one.workload})" for one in found])
+    axes.invert_yaxis()
+    axes.margins(0.07)
+    axes.set_xlabel("stall, ms")
+    axes.legend(loc="lower right", labelspacing=1, borderpad=1)
+    return figure
+
+
+def commit() -> Figure:
+    pairs = commits.unary_pairs(stored("commit")["rows"])
+    figure, panels = _figure(1, len(pairs), 2.2, "One gRPC call per commit: 3 nodes, fsync")
+    for axes, pair in zip(panels, pairs, strict=True):
+        title = "{bytes:,} bytes, {in_flight} in flight".format(**pair[0])
+        _bars(axes, {row["system"]: row["ops_per_s"] for row in pair}, title, "commits per second")
+    return figure
+
+
+def throughput() -> Figure:
+    figure, panels = _figure(1, 3, 2.8, "Push and pull of a 64 MB model in fp32", sharex=True)
+    rows = [row for row in stored("push_pull-lanes")["rows"] if (row["model_mb"], row["codec"]) == (64, "fp32")]
+    for axes, workers in zip(panels, (1, 2, 4), strict=True):
+        rates: dict[str, float] = {}
+        for row in sorted(rows, key=lambda row: row["system"]):
+            if row["workers"] == workers and row.get("log_codec", "fp32") == "fp32":
+                rates.setdefault(push_pull.label(row), row["mb_per_s"])
+        _bars(axes, rates, f"{workers} worker{'s' * (workers > 1)}", "MB/s, all workers")
+        axes.tick_params(labelleft=workers == 1)
+    return figure
+
+
+SWEEPS = (
+    ("workers", "workers", "workers (64 MB)"),
+    ("sizes", "model_mb", "model size, MB (1 worker)"),
+    ("groups", "groups", "data groups (64 MB, 2 workers)"),
+    ("delay", "delay_ms", "delay between nodes, ms (16 MB, 2 workers)"),
+)
+
+
+def scaling() -> Figure:
+    figure, panels = _figure(2, 2, 5.4, "Push and pull throughput, 3 replicas", sharey=True)
+    every = stored("push_pull-sweep")["rows"]
+    for axes, (sweep, key, what) in zip(panels, SWEEPS, strict=True):
+        rows = [row for row in every if (row["sweep"], row["system"]) == (sweep, "paramserver")]
+        bars = axes.bar([f"{row[key]:g}" for row in rows], [row["mb_per_s"] for row in rows], 0.6, color=OURS)
+        axes.bar_label(bars, fmt="{:,.0f}")
+        axes.margins(y=0.12)
+        axes.set(xlabel=what, ylabel="MB/s, all workers")
+    return figure
+
+
+CHARTS: tuple[Callable[[], Figure], ...] = (overview, failover, commit, throughput, scaling)
+
+if __name__ == "__main__":
+    for draw in CHARTS:
+        draw().savefig(ROOT / f"docs/benchmarks/{draw.__name__}.png", metadata={"Software": None})
