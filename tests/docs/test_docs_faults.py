@@ -1,4 +1,4 @@
-"""The table of docs/faults.md that says which entry of the suites runs which fault is kept."""
+"""docs/faults.md names every kind of fault, and tests/README.md says which numbered fault each kind injects."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from paramserver.lab.chaos.plan_file import parse
 from paramserver.lab.chaos.suites import SUITES
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "faults.md"
+INDEX = Path(__file__).resolve().parents[1] / "README.md"
 ON_REAL_PROCESSES = {1, 2, 3, 7, *range(10, 14), *range(15, 20), *range(21, 24), 26, 27, 28, 29, 31, 32}
-"""Rows of the list of faults that real processes have to show (C), without 30 and 33 to 35, which wait for what they
-test."""
+"""The numbered faults that need a chaos kind, or a reason why they have none."""
 
 
 def rows() -> dict[int, tuple[set[str], str]]:
     """Row -> kinds named for it, and what else is said."""
-    text = DOCUMENT.read_text()
-    table = text[text.index("| # |") :].split("\n\n")[0].splitlines()[2:]
+    text = INDEX.read_text()
+    table = text[text.index("| # | chaos kinds |") :].split("\n\n")[0].splitlines()[2:]
     found = {}
     for line in table:
         number, kinds, more = (cell.strip() for cell in line.strip("|").split("|"))
@@ -38,6 +38,11 @@ def test_kinds_and_table_name_the_same_rows() -> None:
     for name, kind in all_kinds().items():
         named = {number for number, (kinds, _) in rows().items() if name in kinds}
         assert named == (set() if kind.why_not else set(kind.rows)), name
+
+
+def test_the_manual_names_every_kind() -> None:
+    named = set(re.findall(r"`(\w+)`", DOCUMENT.read_text()))
+    assert [name for name, kind in all_kinds().items() if not kind.why_not and name not in named] == []
 
 
 def test_the_plan_that_is_shown_is_one() -> None:

@@ -1,4 +1,4 @@
-"""The tables of docs/testing.md are kept: what they name exists, and no fault, bad input or rule is left out."""
+"""The tables of tests/README.md are kept: what they name exists, and no fault, bad input or rule is left out."""
 
 import ast
 import re
@@ -11,12 +11,10 @@ import pytest
 from tests.mutations import catalogue
 
 TESTS = Path(__file__).resolve().parents[1]
-DOCUMENT = TESTS.parent / "docs" / "testing.md"
+DOCUMENT = TESTS / "README.md"
 
 FAULT_ROWS = {*range(1, 16), *range(17, 28), 29, 31, 33, 34, 35}
-"""Of the list of faults those that the simulator or a unit or crash-point test can bring, and 26, 29, 33, 34 and 35,
-which real processes show. Not in it: 16 and 32, which need real processes or what is not there yet; 28 and 30, which
-come with worker sets that change and with moves of blocks."""
+"""Faults 16, 28 and 32 are listed only with the chaos runs."""
 BAD_INPUT = {*range(1, 10), *range(11, 27)}
 _NAMED = re.compile(r"`(test_\w+\.py)::(test_\w+)`")
 
@@ -67,7 +65,7 @@ def test_every_test_that_the_document_names_exists() -> None:
 
 @pytest.mark.parametrize(
     ("title", "rows"),
-    [("Faults, and what shows their outcome", FAULT_ROWS), ("Bad input, and what shows its answer", BAD_INPUT)],
+    [("Faults", FAULT_ROWS), ("Invalid input", BAD_INPUT)],
     ids=["faults", "bad input"],
 )
 def test_every_row_has_tests(title: str, rows: set[int]) -> None:
@@ -79,7 +77,7 @@ def test_every_row_has_tests(title: str, rows: set[int]) -> None:
 def test_every_rule_of_the_papers_is_named() -> None:
     named = {
         (file, test)
-        for _, cell, rules in table("Rules of the papers")
+        for _, cell, rules in table("Raft's rules")
         for file in re.findall(r"`(test_\w+\.py)`", cell)
         for test in re.findall(r"`(test_\w+)`", rules)
     }

@@ -39,7 +39,7 @@ def load_all() -> list[Mutation]:
 
 
 def table() -> str:
-    """For docs/testing.md: the known bugs, and a test that notices each."""
+    """For tests/README.md: the known bugs, and a test that notices each."""
     lines = ["| known bug | mutation | caught by |", "|---|---|---|"]
     for one in sorted(load_all(), key=lambda mutation: (mutation.hazard_number, mutation.name)):
         file, _, test = one.caught_by[0].rpartition("/")[2].partition("::")

@@ -43,7 +43,7 @@ class During(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kind:
-    """`rows` of the table of docs/faults.md that it runs. `ranges`: what is drawn, from and to. `follower`: strikes a
+    """`rows` of the table in tests/README.md that it runs. `ranges`: what is drawn, from and to. `follower`: strikes a
     node that leads nothing, so that steps should take no longer. `recovers_s`: how long it may take to be whole again.
     `ends_servers`: a server process ends by it. `why_not`: it can't be run, and why."""
 
