@@ -63,10 +63,14 @@ not_in_nav: |
 # tools/docs_hooks.py adds the pages under repository/, which are files outside docs/.
 nav:
   - Getting started:
-      - README.md
-      - Install: repository/README.md
+      - Home: README.md
+      - when-to-use.md
+      - Overview and installation: repository/README.md
+      - tutorial.md
+      - guide/from-ddp.md
       - guide/quickstart.md
   - Concepts:
+      - concepts.md
       - guide/consistency.md
       - operate/durability.md
       - faults.md
@@ -132,6 +136,7 @@ nav:
       - internals/membership.md
       - internals/placement.md
       - internals/divergence.md
+      - internals/rounds.md
       - invariants.md
       - formats.md
       - testing.md

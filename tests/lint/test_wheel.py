@@ -102,12 +102,12 @@ def test_the_first_install_names_where_the_package_comes_from() -> None:
     assert first[0].startswith(".") or "@ git+https://" in first[0], first
     for page in PAGES[2:]:
         text = page.read_text(encoding="utf-8")
-        if shown([page]) and page.name != "api.md":
+        if shown([page]):
             assert "README.md#install-and-first-success" in text, f"{page.name} does not say how to install the package"
 
 
 def test_every_extra_of_the_readme_is_there(wheel: zipfile.ZipFile) -> None:
     extras = set(metadata(wheel).get_all("Provides-Extra", []))
-    (line,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith("**Extras**"))
+    (line,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith("**Extras:**"))
     named = set(re.findall(r"`([a-z]+)`", line))
     assert {"cli", "demo", "gpu", "torch", "jax", "checkpoint", "lab"} <= named <= extras

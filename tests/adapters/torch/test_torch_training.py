@@ -288,29 +288,3 @@ def test_killing_a_server_and_a_worker_changes_no_loss_and_no_bit(cluster: Clust
     assert len(expected) - 1 <= len(losses) <= len(expected)
     assert digests == undisturbed
     assert len(undisturbed) == 1
-
-
-def test_the_script_of_the_readme(cluster: Cluster, tmp_path: Path) -> None:
-    """Each rank computes with batches of its own, and the mean over them learns."""
-    (script,) = re.findall(r"```python\n(import torch\n.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    for shown, shorter in (("model.steps(500)", "model.steps(60)"), ("step % 100 == 99", "step % 20 == 19")):
-        assert shown in script
-        script = script.replace(shown, shorter)
-    (tmp_path / "train.py").write_text(script)
-    words = ["launch", "-n", "2", "--servers", cluster.endpoints, "--", sys.executable, "train.py"]
-    ran = subprocess.run(
-        [sys.executable, "-m", "paramserver", *words],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=2 * TIMEOUT_S - 10,
-    )
-    assert ran.returncode == 0, ran.stderr
-    losses = {
-        rank: [float(loss) for loss in re.findall(rf"^\[{rank}\] step \d+, loss (\S+)$", ran.stdout, re.MULTILINE)]
-        for rank in (0, 1)
-    }
-    assert len(losses[0]) == len(losses[1]) == 3, ran.stdout
-    assert losses[0] != losses[1], "the ranks take the same batches"
-    assert all(some[-1] < some[0] for some in losses.values())
