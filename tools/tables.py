@@ -21,6 +21,7 @@ from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
 from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
+from benchmarks.headline import headline
 from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import report as recipe
 from tests.mutations import catalogue
@@ -31,7 +32,7 @@ BLOCK = re.compile(r"<!-- (\S+): begin -->\n(.*?)<!-- \1: end -->", re.DOTALL)
 
 
 BLOCKS: dict[str, Callable[[], str]] = {
-    "headline": lambda: report.headline(stored("failover"), stored("push_pull-lanes")),
+    "headline": lambda: headline(stored("recipe"), stored("push_pull-figures")),
     "ddp": lambda: report.ddp(stored("recipe"), stored("push_pull-figures")),
     "failover": faults.failover,
     "soak": faults.soak,
@@ -46,7 +47,6 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "push-pull-memory": lambda: push_pull.table(stored("push_pull-memory")),
     "push-pull-terms": lambda: push_pull.table(stored("terms")),
     "diloco": lambda: diloco.page(diloco.load(PUSH_PULL / "diloco.json")),
-    "beside-torchft": lambda: diloco.for_readme(diloco.load(PUSH_PULL / "diloco.json")),
     "recipe": lambda: recipe.page(stored("recipe")),
     "overload": lambda: report.overload([stored("overload"), stored("overload_workers")]),
     "client-overhead": lambda: report.client_overhead(stored("client_overhead")),

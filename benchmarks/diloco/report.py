@@ -229,15 +229,6 @@ def cost(row: Row, workers: int) -> str:
     return f"{waited}; its own {first + again}, others' {sum(others[: workers - 1])}{ended}"
 
 
-def for_readme(found: Part | None) -> str:
-    """What faults cost in rounds, beside torchft. Nothing before there is a result."""
-    part = None if found is None else found["parts"].get("torchft")
-    if part is None:
-        return ""
-    said = "In rounds of local steps, beside [torchft](docs/benchmarks/diloco.md#beside-torchft):"
-    return "\n".join([said, "", *drills(part)])
-
-
 def _paced(part: Part) -> str:
     return f"{part['workers']} workers, {part['local_steps']} local steps of {part['pace_ms']} ms between two exchanges"
 
