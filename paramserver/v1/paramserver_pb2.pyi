@@ -1191,7 +1191,10 @@ global___RollBackRequest = RollBackRequest
 
 @typing.final
 class RollBack(google.protobuf.message.Message):
-    """rollbacks: of which the caller knows. together: the whole, and all parts of it, go back; from the leader."""
+    """rollbacks: of which the caller knows. together: the whole, and all parts of it, go back; from the leader.
+    discard: instead of a rollback, drop the versions of parts that are newer than the whole. Clients send a version that
+    cannot exist with it, so that a server that ignores this field rejects the request.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1201,12 +1204,14 @@ class RollBack(google.protobuf.message.Message):
     VERSION_FIELD_NUMBER: builtins.int
     ROLLBACKS_FIELD_NUMBER: builtins.int
     TOGETHER_FIELD_NUMBER: builtins.int
+    DISCARD_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     lease_epoch: builtins.int
     version: builtins.int
     rollbacks: builtins.int
     together: builtins.bool
+    discard: builtins.bool
     def __init__(
         self,
         *,
@@ -1216,8 +1221,9 @@ class RollBack(google.protobuf.message.Message):
         version: builtins.int = ...,
         rollbacks: builtins.int = ...,
         together: builtins.bool = ...,
+        discard: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "lease_epoch", b"lease_epoch", "model", b"model", "rollbacks", b"rollbacks", "together", b"together", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["discard", b"discard", "generation", b"generation", "lease_epoch", b"lease_epoch", "model", b"model", "rollbacks", b"rollbacks", "together", b"together", "version", b"version"]) -> None: ...
 
 global___RollBack = RollBack
 

@@ -233,6 +233,8 @@ class RollBack:
     """Of which the caller knows."""
     together: bool = False
     """The whole and all its parts: set by the leader once every node knows that."""
+    discard: bool = False
+    """Instead of a rollback, drop the versions of parts that are newer than the whole. `version` is ignored."""
 
 
 @dataclass(frozen=True, slots=True)
