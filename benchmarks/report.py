@@ -17,23 +17,6 @@ from benchmarks.common.targets import number
 Result: TypeAlias = dict[str, Any]
 
 
-def headline(failover: Result, figures: Result) -> str:
-    """For the README: what a fault costs, and what goes through."""
-    rows = {row["workers"]: row for row in figures["rows"] if _is_usual(row)}
-    speeds = ", ".join(f"{row['mb_per_s']:.0f} MB/s with {workers}" for workers, row in sorted(rows.items()))
-    stalls = f"median of {len(failover['kills'])}, worst {failover['worst_stall_ms']:.0f}"
-    return (
-        f"- On {failover['machine']['cores']} cores that three servers and all workers share, with fsync, a leader "
-        f"killed with `kill -9` stops training for {failover['median_stall_ms']:.0f} ms ({stalls}).\n"
-        f"- A model of 64 MB is pushed and pulled there at {speeds} workers."
-    )
-
-
-def _is_usual(row: Result) -> bool:
-    kind = (row["system"], row["replicas"], row["codec"], row["model_mb"], row.get("log_codec", "fp32"))
-    return kind == ("paramserver", 3, "fp32", 64, "fp32")
-
-
 def ddp(recipe: Result, figures: Result) -> str:
     """How we compare with DDP in training, and with its all-reduce alone."""
     goodput = recipe["rows"]["goodput"]
