@@ -62,7 +62,7 @@ def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], in
     fields = ", ".join(given)
     if isinstance(tensors, Spec):
         if given:
-            raise InvalidArgument(f"model {name!r}: {fields} beside a Spec", "they are part of the Spec")
+            raise InvalidArgument(f"model {name!r}: {fields} passed together with a Spec", "they are part of the Spec")
         return tensors
     if tensors is None:
         if given or initial is not None:
@@ -77,7 +77,9 @@ def check_rank(rank: object, model: ModelSpec | None) -> None:
     """Check a rank of that model, or of one that is not known yet. Raises InvalidArgument."""
     ranks = RANKS_MAX if model is None else model.ranks
     if model is not None and model.mode is Mode.ROUNDS:
-        raise InvalidArgument(f"rank {rank} of a model that is trained in rounds", "join() takes a place")
+        raise InvalidArgument(
+            f"rank {rank} of a model that is trained in rounds", "join() claims a rank, so omit rank="
+        )
     if rank == ANY_RANK:
         if model is not None and model.mode is Mode.FIXED:
             raise InvalidArgument(

@@ -40,7 +40,9 @@ class Calls:
     def check_process(self) -> None:
         """Raises Forked."""
         if not self.own_process:
-            raise Forked("this client was made before a fork", "connect() in the child; gRPC does not survive a fork")
+            raise Forked(
+                "this client was created before a fork", "connect() in the child; gRPC does not survive a fork"
+            )
 
     def check(self) -> None:
         """Raises Closed, Forked."""

@@ -197,8 +197,8 @@ class Client(ModelAdmin):
         except DeadlineExceeded:
             reasons = listed(f"{server}: {problem}" for server, problem in sorted(self._problems.items()))
             raise Unavailable(
-                f"no server answered within {self.timeout:g} s ({reasons or listed(self._servers, ', ')})",
-                "are they running, and are these their addresses?",
+                f"no server responded within {self.timeout:g} s ({reasons or listed(self._servers, ', ')})",
+                "check that the servers are running at these addresses",
             ) from None
         cluster = self.cluster
         if session_file is None:
@@ -476,7 +476,7 @@ class Client(ModelAdmin):
         if not self._calls.own_process:
             return
         if self._calls.thread.inside:
-            raise FailedPrecondition("close() in a callback of the client", "its own thread cannot end itself")
+            raise FailedPrecondition("close() in a callback of the client", "close the client from another thread")
         with self._lock:
             if self._calls.closed:
                 return

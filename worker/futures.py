@@ -65,7 +65,7 @@ class Future(Generic[T]):
             return outcome(self._job, budget.remaining_s)
         except concurrent.futures.CancelledError:
             interpreter_exit.rest()
-            raise Cancelled(f"{self._what} was given up", "the client was closed while it ran") from None
+            raise Cancelled(f"{self._what} was cancelled", "the client was closed while it ran") from None
         except TimeoutError:
             raise budget.exceeded(self._why()) from None
         except ParameterServerError:
@@ -77,7 +77,7 @@ class Future(Generic[T]):
         if self._job.own_thread:
             raise FailedPrecondition(
                 f"{self._what} was waited for in a callback",
-                "other callbacks of the client wait for this one: wait elsewhere",
+                "a callback must not block: wait on another thread",
             )
 
     def done(self) -> bool:

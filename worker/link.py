@@ -65,7 +65,7 @@ class Link:
         """
         self.device = devices.get(device) if isinstance(device, str) else device
         if device == "auto" and self.device.problem:
-            warnings.warn(f"computing with NumPy, for {self.device.problem}", RuntimeWarning, stacklevel=2)
+            warnings.warn(f"computing with NumPy, because {self.device.problem}", RuntimeWarning, stacklevel=2)
         if loss_scale is not None and model.spec.non_finite is not NonFinite.SKIP:
             raise InvalidArgument(
                 f"loss_scale, and a model whose policy is {model.spec.non_finite.name.lower()}",
@@ -88,7 +88,7 @@ class Link:
             FailedPrecondition: The last `load` failed while copying, so the arrays mix two versions.
         """
         if not self._incoming.whole:
-            raise FailedPrecondition("weights of no version: copying them to the device failed", "load() them again")
+            raise FailedPrecondition("the weights are invalid: copying them to the device failed", "load() them again")
         return self._incoming.weights
 
     @property
@@ -225,6 +225,6 @@ class Link:
     def _rest(self) -> None:
         self._model._check()
         if self._model._handover is not None:
-            raise FailedPrecondition(f"step {self._model.step} is being handed over", "finish() it first")
+            raise FailedPrecondition(f"step {self._model.step} was begun but not finished", "finish() it first")
         if self._model._in_flight():
             raise FailedPrecondition(f"step {self._model.step} is still in flight", "wait() for it first")

@@ -84,7 +84,7 @@ class ModelCreator:
             try:
                 return await initializer.run(described, None)
             except Replaced as replaced:
-                cause = f"model {name!r} was created anew with another spec by who gives it values"
+                cause = f"model {name!r} was recreated with another spec by the client that initializes it"
                 raise SpecMismatch(cause, "open it with that spec", found=replaced.found, asked=asked) from None
 
     async def frees(self, name: str, asked: ModelSpec | None = None) -> bool:
@@ -142,9 +142,9 @@ class ModelCreator:
         try:
             while not (claim := await self._catalogue.claim_initialization(found)).granted:
                 if claim.open:
-                    return "it has just been given its values"
+                    return "it has just received its initial values"
                 if claim.lease_ends_ms >= ends_ms:
-                    return f"{claim.holder} is giving it its values now"
+                    return f"{claim.holder} is sending its initial values"
                 ends_ms = claim.lease_ends_ms
                 await asyncio.sleep(min(LOOK_S, ends_ms / 1000))
         except (NotFound, FailedPrecondition):

@@ -175,7 +175,7 @@ class ModelPull:
         if version is not None and consistency is not None:
             raise InvalidArgument("both version and consistency", "an exact version has one value on every replica")
         if version is not None and if_newer_than is not None:
-            raise InvalidArgument("both version and if_newer_than", "an exact version never is another")
+            raise InvalidArgument("both version and if_newer_than", "pass one of them")
         part = None if tensors is None else self._parts.of(tensors)
         target, delivery = self._target(out, part)
         engine = self._engine

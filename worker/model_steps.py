@@ -42,7 +42,7 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
     """The warning for a training that is started again after it has ended."""
     return (
         f"nothing to train: model {name!r} is at {unit} {step} of {until} already. "
-        f"To go on, ask for more {unit}s; {start_over(name, servers)}"
+        f"To continue, request more {unit}s; {start_over(name, servers)}"
     )
 
 
@@ -255,8 +255,8 @@ class ModelSteps(ModelPull):
                 raise FailedPrecondition(f"step {step} cannot be begun", f"the next step is {current}")
             if self._preparer.accumulated:
                 raise InvalidArgument(
-                    f"a step that is handed over, and {self._preparer.accumulated} gradients that were accumulated",
-                    "push_pull() pushes their sum, discard() forgets it",
+                    f"begin() was called while {self._preparer.accumulated} gradients are accumulated",
+                    "push_pull() pushes their sum, discard() drops it",
                 )
             engine, preparer = self._engine, self._preparer
             target, delivery = self._target(out, None)
@@ -422,7 +422,7 @@ class ModelSteps(ModelPull):
 
         with self._lock:
             if self._handover is not None:
-                raise FailedPrecondition(f"step {self._handover.step} is not handed over", "finish() it first")
+                raise FailedPrecondition(f"step {self._handover.step} was begun but not finished", "finish() it first")
             if self._pending is None:
                 raise FailedPrecondition("no step was pushed", "push_pull() first")
             self._pending = future = self._future(work(), budget)
@@ -460,13 +460,11 @@ class ModelSteps(ModelPull):
         if step is not None:
             check_version("step", step)
         if self._handover is not None:
-            raise FailedPrecondition(f"step {current} is being handed over", "finish() it first")
+            raise FailedPrecondition(f"step {current} was begun but not finished", "finish() it first")
         if self._in_flight():
             raise FailedPrecondition(f"step {current} is still in flight", "wait() for it first")
         if isinstance(self._engine, MemberEngine):
-            raise FailedPrecondition(
-                f"model {self.name!r} is trained in rounds, not in steps", "contribute() is for it"
-            )
+            raise FailedPrecondition(f"model {self.name!r} is trained in rounds, not in steps", "use contribute()")
         if self._engine.rank is None:
             raise FailedPrecondition(f"model {self.name!r} was opened without a rank", "open it with rank=...")
         return current

@@ -40,14 +40,14 @@ async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[
         free = [one for one in described.ranks if not one.held]
         if not free:
             raise ResourceExhausted(
-                f"model {model.spec.name!r} has {len(described.ranks)} workers, as many as it can have",
-                "a place is free when its worker leaves, or its lease has ended",
+                f"model {model.spec.name!r} has {len(described.ranks)} workers, which is its maximum",
+                "a rank becomes free when its worker leaves or its lease expires",
             )
         try:
             return await claim(min(free, key=lambda one: one.lease_epoch).rank)
         except RankTaken:
             continue  # somebody else was quicker
-    raise ResourceExhausted("no free place was to be had", "try again")
+    raise ResourceExhausted("no rank was free", "try again")
 
 
 class RankLease:
@@ -101,8 +101,8 @@ class RankLease:
             if holder.held and holder.lease_epoch > lease_epoch:
                 raise RankTaken(
                     f"rank {self.rank} was taken over by session {holder.session}",
-                    "by another process with this session file, or by opening the model once more in this one (keep "
-                    "one of the two), or by another worker after this one stood still for longer than its lease",
+                    "another process uses this session file, this process opened the model twice, or this worker "
+                    "stalled for longer than its lease; use one handle per rank",
                     holder=f"session {holder.session}",
                 )
             await self._claim()

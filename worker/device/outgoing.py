@@ -208,7 +208,7 @@ class Outgoing:
         position = self._positions.get(name)
         if position is None:
             if name in self._known:
-                raise InvalidArgument(f"tensor {name!r}: expected nothing, for it is frozen, received an array")
+                raise InvalidArgument(f"tensor {name!r}: expected no gradient, because it is frozen")
             raise InvalidArgument(f"tensor {name!r}: expected one of the model, received an unknown one")
         if position in self._arrays:
             raise InvalidArgument(f"tensor {name!r}: expected once a step, received again")

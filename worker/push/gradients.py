@@ -134,7 +134,7 @@ class GradientPreparer:
         elif self.accumulated:
             raise InvalidArgument(
                 f"gradients, and {self.accumulated} that were accumulated",
-                "push_pull() without gradients pushes the sum, discard() forgets it",
+                "push_pull() without gradients pushes the sum, discard() drops it",
             )
         elif partial:
             part, flat = self._some(gradients)
@@ -181,7 +181,7 @@ class GradientPreparer:
         decay = self._layout.spec.optimizer.weight_decay
         if shared and decay and not self._layout.spec.param_groups:
             raise InvalidArgument(
-                f"frozen: blocks {ranges(shared)} hold trained tensors, too, where weight decay {decay:g} is of all",
+                f"frozen: blocks {ranges(shared)} also hold trained tensors, and weight decay {decay:g} changes all",
                 "expected frozen tensors that fill their blocks, or an optimizer without weight decay",
             )
         self._zeros = {
@@ -191,7 +191,7 @@ class GradientPreparer:
     def _none_frozen(self, gradients: Mapping[str, Any]) -> None:
         given = [name for name in self._zeros if name in gradients]
         if given:
-            text = listed(f"tensor {name!r}: expected nothing, for it is frozen, received an array" for name in given)
+            text = listed(f"tensor {name!r}: expected no gradient, because it is frozen" for name in given)
             raise InvalidArgument(text, "buffers are passed as buffers=" if self._buffers.keys() & set(given) else "")
 
     def buffers(self, values: Mapping[str, Any] | None) -> tuple[set[int], Flat | None]:
@@ -284,7 +284,7 @@ class GradientPreparer:
         if self.accumulated:
             raise InvalidArgument(
                 f"gradients, and {self.accumulated} that were accumulated",
-                "push_pull() without gradients pushes the sum, discard() forgets it",
+                "push_pull() without gradients pushes the sum, discard() drops it",
             )
         if not isinstance(staged.values, Encoded):
             return self._judged(staged.values, self._trained, step)

@@ -204,7 +204,7 @@ class GroupStep:
         if frame.version > self.step + 1:
             raise StepPassed(
                 f"block {frame.block} is at version {frame.version}, this rank pushed step {self.step}",
-                "does another process train with this rank? restart this one: it takes up the current step",
+                "check that no other process uses this rank, then restart this worker to resume at the current step",
             )
         if frame.version <= self.step:
             raise ProtocolError(

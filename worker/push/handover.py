@@ -219,9 +219,9 @@ class Handover:
         if name not in self._places:
             raise InvalidArgument(f"tensor {name!r}: expected one of the model, received an unknown one")
         if name in self._preparer.frozen:
-            raise InvalidArgument(f"tensor {name!r}: expected nothing, for it is frozen, received an array")
+            raise InvalidArgument(f"tensor {name!r}: expected no gradient, because it is frozen")
         raise FailedPrecondition(
-            f"tensor {name!r} was put before in step {self.step}", "a gradient is final when it is put: add up first"
+            f"tensor {name!r} was put before in step {self.step}", "sum the gradients first, and put each tensor once"
         )
 
     def _copy(self, name: str, gradient: Any) -> None:

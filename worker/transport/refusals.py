@@ -29,7 +29,7 @@ _LATER = frozenset({Reason.DEADLINE, Reason.SUPERSEDED})
 """Not retryable in general. But every request of this client may be repeated without harm, so it is, until its budget
 ends."""
 _OVER = frozenset({"FAILED_PRECONDITION", "ABORTED"})
-_OTHER_SERVER = "is it a server of paramserver, and of a version that is not older than this program?"
+_OTHER_SERVER = "check that this is a paramserver server, and that it is not older than this client"
 
 
 def transient(refusal: Refusal) -> bool:
@@ -45,7 +45,8 @@ def to_error(refusal: Refusal) -> errors.ParameterServerError:
             holder = f" by {refusal.holder}" if refusal.holder else ""
             return errors.RankTaken(
                 f"rank {refusal.rank} is taken{holder}{ends}",
-                refusal.hint or "the same session takes it back at once; anybody else waits until the lease has ended",
+                refusal.hint
+                or "wait until the lease expires, or use the holder's session file to regain the rank immediately",
                 holder=refusal.holder,
                 lease_ends_ms=refusal.lease_ends_ms,
             )

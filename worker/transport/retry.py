@@ -64,7 +64,7 @@ class Budget:
             raise self.exceeded(why)
 
 
-_HINT = "are the servers up? `paramserver status` says who leads; the call may be made again"
+_HINT = "check the servers with `paramserver status`; you can retry the call"
 
 
 def check_timeout(timeout_s: float, what: str) -> None:

@@ -54,7 +54,7 @@ def test_a_link_without_the_gpu_that_was_expected_warns_and_one_without_cupy_doe
         model = model_of(client)
         with installed() as world:
             world.fail("product", NO_CUBLAS)
-            with pytest.warns(RuntimeWarning, match="computing with NumPy, for ImportError: .*libcublasLt"):
+            with pytest.warns(RuntimeWarning, match="computing with NumPy, because ImportError: .*libcublasLt"):
                 Link(model)
         with warnings.catch_warnings(), monkeypatch.context() as patch:
             warnings.simplefilter("error")

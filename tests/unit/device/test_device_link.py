@@ -126,7 +126,7 @@ def test_nothing_is_put_into_a_model_that_was_closed_or_whose_step_is_handed_ove
         link = Link(model, device)
         gradients = {name: late(world, device, array) for name, array in random_gradients(SHAPES).items()}
         opened = model.begin()
-        with pytest.raises(errors.FailedPrecondition, match=r"step 0 is being handed over; finish\(\) it first"):
+        with pytest.raises(errors.FailedPrecondition, match=r"step 0 was begun but not finished; finish\(\) it first"):
             link.put("a", gradients["a"])
         for name, array in gradients.items():
             opened.put(name, array)
@@ -502,7 +502,7 @@ def test_weights_that_were_loaded_in_part_are_not_given_out() -> None:
         world.fail("upload", CUDARuntimeError(2))
         with pytest.raises(errors.DeviceOutOfMemory):
             link.pull()
-        with pytest.raises(errors.FailedPrecondition, match="no version"):
+        with pytest.raises(errors.FailedPrecondition, match="weights are invalid"):
             _ = link.weights
         assert link.load() is link.weights
 

@@ -156,7 +156,7 @@ def test_frozen_tensors_are_zeros_and_not_waited_for(kind: str) -> None:
             out.put(name, late(world, device, gradients[name]))
         zeros = {name: np.zeros_like(gradients[name]) for name in ("b", "e")}
         assert given(out.take().values) == expected(Codec.BF16, {**gradients, **zeros})
-        with pytest.raises(InvalidArgument, match=r"tensor 'b': expected nothing, for it is frozen"):
+        with pytest.raises(InvalidArgument, match=r"tensor 'b': expected no gradient, because it is frozen"):
             out.put("b", gradients["b"])
 
 

@@ -330,7 +330,7 @@ def test_a_worker_that_names_no_rank_takes_a_free_one(tmp_path: Path) -> None:
         assert model_of(one, rank="any", ranks=2, mode=mode).rank == 0
         second = model_of(other, rank="any", ranks=2, mode=mode)
         assert second.rank == 1
-        with pytest.raises(errors.ResourceExhausted, match="'demo' has 2 workers, as many as it can have"):
+        with pytest.raises(errors.ResourceExhausted, match="'demo' has 2 workers, which is its maximum"):
             model_of(other, rank="any", ranks=2, mode=mode)
         second.close()
         assert model_of(one, rank="any", ranks=2, mode=mode).rank == 1

@@ -116,7 +116,7 @@ def test_who_is_giving_values_is_not_interrupted() -> None:
     with client_of(cluster) as one, client_of(cluster) as other:
         with pytest.raises(MemoryError):
             opened(one, 3, fails)
-        with pytest.raises(errors.SpecMismatch, match="another is giving it its values now") as raised:
+        with pytest.raises(errors.SpecMismatch, match="another is sending its initial values") as raised:
             opened(other, 4, ones(4))
         assert raised.value.found is not None
         assert list(cluster.models) == [1]

@@ -190,6 +190,6 @@ def test_a_refusal_keeps_its_detail_on_the_way(fronts: tuple[FakeCluster, list[F
 
 def test_nobody_there_is_one_line() -> None:
     """With time enough for the refusal to come on a busy machine."""
-    with pytest.raises(errors.Unavailable, match=r"no server answered within 3 s \(127.0.0.1:1: ") as caught:
+    with pytest.raises(errors.Unavailable, match=r"no server responded within 3 s \(127.0.0.1:1: ") as caught:
         paramserver.connect("127.0.0.1:1", timeout=3)
     assert "\n" not in str(caught.value)

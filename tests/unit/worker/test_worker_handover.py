@@ -179,7 +179,7 @@ def test_frozen_tensors_are_not_waited_for() -> None:
         model = opened_on(cluster, client, frozen=["b"])
         opened = model.begin()
         assert opened.missing == ("a", "c")
-        with pytest.raises(errors.InvalidArgument, match="tensor 'b': expected nothing, for it is frozen"):
+        with pytest.raises(errors.InvalidArgument, match="tensor 'b': expected no gradient, because it is frozen"):
             opened.put("b", gradients(0)["b"])
         opened.put("a", gradients(0)["a"])
         until(lambda: {0, 1, 2, 3} <= set(blocks_of(cluster, 0)))  # 2 and 3 are of "b" alone
@@ -299,7 +299,7 @@ def test_what_a_put_refuses() -> None:
         with pytest.raises(errors.FailedPrecondition, match="step 0 cannot be begun; the next step is 1"):
             model.begin(step=0)
         model.accumulate(gradients(1))
-        with pytest.raises(errors.InvalidArgument, match="1 gradients that were accumulated"):
+        with pytest.raises(errors.InvalidArgument, match="1 gradients are accumulated"):
             model.begin()
         model.close()
         with pytest.raises(errors.Closed):
@@ -316,7 +316,7 @@ def test_a_rank_that_was_taken_over_in_the_middle_of_a_step_ends_it() -> None:
         other = opened_on(cluster, client)
         opened.put("b", gradients(0)["b"])
         opened.put("c", gradients(0)["c"])
-        with pytest.raises(errors.RankTaken, match=r"rank 0 was taken over by session 1; .*once more in this one"):
+        with pytest.raises(errors.RankTaken, match=r"rank 0 was taken over by session 1; .*opened the model twice"):
             opened.finish().result()
         with pytest.raises(errors.RankTaken):
             model.begin()

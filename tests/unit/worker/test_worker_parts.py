@@ -110,7 +110,7 @@ def test_a_spec_may_be_used_again() -> None:
             model = client.model(name, spec, rank=0, initial=initial)
             assert (model.spec.name, paramserver.Spec.of(model.spec)) == (name, spec)
         assert len(cluster.models) == 2
-        with pytest.raises(errors.InvalidArgument, match="ranks, mode beside a Spec"):
+        with pytest.raises(errors.InvalidArgument, match="ranks, mode passed together with a Spec"):
             client.model("one", spec, ranks=1, mode=paramserver.bsp())
     assert hash(spec) == hash(paramserver.Spec.of(spec.named("x")))
     assert spec != paramserver.Spec(SHAPES, sgd(0.25), block_bytes=BLOCK_BYTES)
@@ -141,9 +141,9 @@ def test_frozen_tensors_keep_their_bits() -> None:
             assert after["a"].tobytes() == before["a"].tobytes()
         assert np.array_equal(after["b"], before["b"] - 3 * LEARNING_RATE)
         assert (buffer.flat == 1).all()
-        with pytest.raises(errors.InvalidArgument, match="'a': expected nothing, for it is frozen"):
+        with pytest.raises(errors.InvalidArgument, match="'a': expected no gradient, because it is frozen"):
             model.push_pull(gradients(0))
-        with pytest.raises(errors.InvalidArgument, match="'a': expected nothing"):
+        with pytest.raises(errors.InvalidArgument, match="'a': expected no gradient"):
             model.push_pull({"a": gradients(0)["a"]}, partial=True)
         with pytest.raises(errors.InvalidArgument, match=r"'c'.*nothing"):
             model.push_pull({"b": trained["b"]})
@@ -155,8 +155,8 @@ def test_frozen_tensors_keep_their_bits() -> None:
     [
         (["x"], 0.0, "'x'"),
         (list(SHAPES), 0.0, "all tensors"),
-        (["a"], 0.5, "blocks 1 hold trained tensors, too, where weight decay 0.5"),
-        (["a", "b"], 0.5, "blocks 4 hold"),
+        (["a"], 0.5, "blocks 1 also hold trained tensors, and weight decay 0.5"),
+        (["a", "b"], 0.5, "blocks 4 also hold"),
     ],
 )
 def test_what_cannot_be_frozen(frozen: list[str], decay: float, words: str) -> None:
