@@ -28,8 +28,8 @@ CLIENT = "client"
 BRIDGE = "ca.bridge.crt"
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """Stand in the certificate of every node, for commands on its own machine."""
-EARLY = timedelta(hours=1)
-"""Clocks of other machines may be behind."""
+EARLY = timedelta(days=1)
+"""Clocks of other machines may be behind, by up to a day if they are set to the wrong time zone."""
 LAST_YEAR = timedelta(days=365)
 """Of a CA: a new one is due."""
 
@@ -54,7 +54,7 @@ def create(
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     root = folder / "ca.crt"
     if root.exists() and not (folder / "ca.key").exists():
-        raise ValueError("ca.crt is there without its ca.key")  # another key would sign what nobody trusts
+        raise ValueError("ca.crt exists without its ca.key")  # another key would sign what nobody trusts
     authority = _key(folder / "ca.key")
     if not root.exists():
         _write(root, _pem(_root(authority, now)))
@@ -114,7 +114,7 @@ def _replaced(
     root = _root(key, now)
     # Both CAs have one name: so the bridge counts as no step of its own, of which the old one allows none.
     # Whose key signed it tells it from one that signed itself.
-    signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(before.public_key())
+    signer = _identifier(old, before)
     valid = now, max(1, (old.not_valid_after_utc - now).days)
     bridge = _authority(key, old.subject, valid).add_extension(signer, critical=False).sign(before, hashes.SHA256())
     # Machines may have files of any CA since one was dropped last, so there is a way from each to the newest.
@@ -149,7 +149,7 @@ def _key(path: Path) -> ec.EllipticCurvePrivateKey:
         except TypeError:
             raise ValueError(f"{path.name} has a password") from None
         if not isinstance(found, ec.EllipticCurvePrivateKey):
-            raise ValueError("no key that was made here")
+            raise ValueError(f"{path.name} is not an elliptic-curve key; issue certificates with the tool that made it")
         return found
     made = ec.generate_private_key(ec.SECP256R1())
     text = made.private_bytes(
@@ -207,14 +207,20 @@ def _signed(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()),
-            critical=False,
-        )
+        .add_extension(_identifier(issuer, authority), critical=False)
     )
     if names:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     return builder.sign(authority, hashes.SHA256())
+
+
+def _identifier(issuer: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> x509.AuthorityKeyIdentifier:
+    """Copied from the issuer if possible: other tools derive it from the key in other ways."""
+    try:
+        own = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
 
 
 def _usage(*, signs_certificates: bool) -> x509.KeyUsage:

@@ -15,12 +15,11 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape
 
 DESCRIPTION = """\
-Make a CA, a certificate for each node, and one for clients. In a folder that has a CA already, make the certificates
-again, valid from now; servers take up changed files within seconds.
+Create a CA, a certificate per node, and a client certificate for mutual TLS (mTLS). If the directory already contains
+a CA, renew the certificates. Running servers and clients load changed files within seconds.
 
-Before the CA ends, --new-ca makes another one, and all certificates again. Copy the new files over the old ones,
-machine by machine and in any order: old and new ones accept each other. When all have them, --drop-old-ca ends the
-trust in the old CA: copy the files once more."""
+To rotate the CA, run with --new-ca and copy the files to all machines in any order: old and new certificates accept
+each other. Then run with --drop-old-ca and copy the files again."""
 EPILOG = """\
 example:
   paramserver certs create certs --hosts ps-1,ps-2,ps-3
@@ -38,7 +37,7 @@ def hosts(text: str) -> tuple[str, ...]:
     found = [one.strip() for one in text.split(",") if one.strip()]
     for host in found:
         if host in TAKEN:
-            raise ValueError(f"a host cannot be called {host}: that is the name of another certificate here")
+            raise ValueError(f"a host cannot be called {host}, because another certificate file has that name")
         try:
             ip_address(host)
         except ValueError:
@@ -52,12 +51,12 @@ def hosts(text: str) -> tuple[str, ...]:
 
 
 FLAGS = (
-    Flag("DIR", "where they are written; made when missing", flags.path, required=True),
+    Flag("DIR", "output directory; created if missing", flags.path, required=True),
     Flag("--hosts", "the nodes' hosts as in --members, without ports", hosts, metavar="HOST,...", required=True),
-    Flag("--also", "names that stand for all of them, such as a load balancer's [none]", hosts, metavar="HOST,..."),
-    Flag("--days", "how long certificates are valid; the CA is for ten years", flags.integer(1, 3650), 365, "DAYS"),
-    Flag("--new-ca", "replace the CA; those before stay trusted"),
-    Flag("--drop-old-ca", "trust only the newest CA, once every machine has files of it"),
+    Flag("--also", "shared names of all nodes, such as a load balancer [none]", hosts, metavar="HOST,..."),
+    Flag("--days", "validity of the certificates; the CA is valid for ten years", flags.integer(1, 3650), 365, "DAYS"),
+    Flag("--new-ca", "create a new CA; previous CAs stay trusted"),
+    Flag("--drop-old-ca", "trust only the newest CA; use this after every machine has the new files"),
 )
 
 
@@ -80,17 +79,17 @@ def run(values: flags.Values, problems: list[str]) -> int:
         left_out = certificates.left_out(Path(values["DIR"]))
     except ValueError as error:
         raise codes.CommandError(
-            f"{values['DIR']} holds a CA or a key that cannot be used: {error}",
-            "put the ca.key back that made its ca.crt, or name an empty folder",
+            f"{values['DIR']} contains a CA or key that cannot be used: {error}",
+            "restore the ca.key that belongs to its ca.crt, or choose an empty directory",
         ) from None
     for path in made:
         print(path)
     if left_out:
         names = ",".join(map(escape, left_out))
-        text = f"! of an old CA, which ends with --drop-old-ca: {names}. Name them in --hosts, too, or remove the files"
+        text = f"! issued by an old CA: {names}. Add these to --hosts before --drop-old-ca, or delete their files"
         print(text, file=sys.stderr)
     if certificates.near(end):
-        text = f"! the CA ends at {end:%Y-%m-%d}, and its certificates with it: make a new one with --new-ca"
+        text = f"! the CA and all its certificates expire on {end:%Y-%m-%d}: rotate it with --new-ca"
         print(text, file=sys.stderr)
-    print("keep ca.key where no server can read it: whoever has it is every node", flush=True)
+    print("keep ca.key off the servers: its holder can impersonate any node", flush=True)
     return codes.OK

@@ -24,12 +24,12 @@ I_SPEAK_TLS = "/paramserver.v1.Security/ISpeakTls"
 nothing."""
 
 _ALERTS = {
-    "CERTIFICATE_REQUIRED": "wants a certificate and got none",
-    "CERTIFICATE_EXPIRED": "says that the certificate of this side has expired",
-    "UNKNOWN_CA": "does not trust the CA of this side's certificate",
-    "UNSUPPORTED_CERTIFICATE": "says that the certificate of this side is for another role",
-    "BAD_CERTIFICATE": "refuses the certificate of this side",
-    "CERTIFICATE_UNKNOWN": "refuses the certificate of this side",
+    "CERTIFICATE_REQUIRED": "requires a client certificate, and none was sent",
+    "CERTIFICATE_EXPIRED": "reports that our certificate has expired (check both clocks)",
+    "UNKNOWN_CA": "does not trust the CA of our certificate",
+    "UNSUPPORTED_CERTIFICATE": "reports that our certificate has the wrong extended key usage",
+    "BAD_CERTIFICATE": "rejected our certificate (check its validity period and both clocks)",
+    "CERTIFICATE_UNKNOWN": "rejected our certificate",
 }
 """By how OpenSSL names what the other end said."""
 _VERIFIED = {"not yet valid": 9, "expired": 10, "self": 18, "issuer": 20, "first certificate": 21, "purpose": 26}
@@ -45,7 +45,7 @@ def is_plain(error: OSError) -> bool:
 def why(error: OSError) -> str:
     """What a handshake failed of, as the end of a sentence about the other end."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"shows a certificate that {reason_of(error)}"
+        return f"presented a certificate that {reason_of(error)}"
     reason = getattr(error, "reason", None) or ""
     return _known(reason) or f"ended the handshake ({error.strerror or reason or type(error).__name__})"
 
@@ -54,15 +54,15 @@ def why_named(reason: str, detail: str) -> str:
     """The same from the words of OpenSSL, as gRPC logs them."""
     if reason == "CERTIFICATE_VERIFY_FAILED" and detail:
         number = next((number for words, number in _VERIFIED.items() if words in detail), 0)
-        return f"shows a certificate that {REASONS.get(number, f'is refused: {detail}')}"
+        return f"presented a certificate that {REASONS.get(number, f'was rejected: {detail}')}"
     return _known(reason) or f"ended the handshake ({reason})"
 
 
 def _known(reason: str) -> str:
     if reason in _PLAIN:
-        return "speaks plain text, and this side TLS"
+        return "uses plain text, but this process uses TLS"
     if reason in ("PEER_DID_NOT_RETURN_A_CERTIFICATE", "CERTIFICATE_VERIFY_FAILED"):
-        return "shows no certificate"
+        return "presented no certificate"
     return next((text for name, text in _ALERTS.items() if reason.endswith(f"ALERT_{name}")), "")
 
 
@@ -76,11 +76,9 @@ def explain(address: str, ours: Certificates | None) -> str:
         return ""
     with connection:
         if ours is None:
-            return f"{address} speaks TLS, and this side plain text; {HOW}" if _is_tls(connection) else ""
-        context = ours.context(ssl.PROTOCOL_TLS_CLIENT)
-        context.maximum_version = ssl.TLSVersion.TLSv1_2  # of later ones gRPC does not log what a client objects to
+            return f"{address} uses TLS, but this process has no certificates; {HOW}" if _is_tls(connection) else ""
         try:
-            context.wrap_socket(connection, server_hostname=host).close()
+            ours.current().probe.wrap_socket(connection, server_hostname=host).close()
         except (ssl.SSLEOFError, TimeoutError):
             return ""  # it is overloaded, or stopping
         except ssl.SSLError as error:

@@ -6,14 +6,14 @@ from typing import Any
 
 import grpc
 
-from paramserver.wire.tls import BadCertificates, Certificates, Loaded, is_node
+from paramserver.wire.tls import Certificates, Loaded
 
 
-def credentials(certificates: Certificates) -> grpc.ServerCredentials:
-    """Each handshake shows the newest certificate, and asks for the client's. Raises `BadCertificates`."""
+def credentials(certificates: Certificates, address: str = "") -> grpc.ServerCredentials:
+    """Each handshake shows the newest certificate, and asks for the client's. `address`: this node's, which renewed
+    certificates have to stay valid for. Raises `BadCertificates`."""
+    certificates.require_node(address.rpartition(":")[0].strip("[]").removesuffix(".") or None)
     shown = certificates.current()
-    if not is_node(shown.cert):
-        raise BadCertificates(f"{certificates.files.cert} is a client's certificate; a server needs that of a node")
 
     def newest() -> Any:
         """None: as before."""

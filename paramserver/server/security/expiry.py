@@ -18,15 +18,18 @@ def alarms(certificates: Certificates | None, now_s: Callable[[], float] = time.
     if certificates is None:
         return
     shown = certificates.current()
-    if (end := _near(_life(shown.cert), now_s())) is not None:
+    if certificates.rejected:
+        yield certificates.rejected
+    ends = [_near(life, now_s()) for life in _lives(shown.cert, shown.ca)]
+    if ends and ends[0] is not None:
         yield (
-            f"the certificate {certificates.files.cert} ends at {end}, and then nobody can connect here: make it again "
-            "(paramserver certs create)"
+            f"the certificate {certificates.files.cert} expires at {ends[0]}, after which no client can connect to "
+            "this node: renew it (paramserver certs create)"
         )
-    if (end := _near(_life(shown.ca, last=True), now_s())) is not None:
+    if end := min(filter(None, ends[1:]), default=None):
         yield (
-            f"the CA in {certificates.files.ca} ends at {end}, and all certificates with it: make a new one "
-            "(paramserver certs create --new-ca)"
+            f"the CA in {certificates.files.ca}, or an intermediate CA, expires at {end}, and so do all certificates "
+            "that it issued: replace it (paramserver certs create --new-ca)"
         )
 
 
@@ -39,10 +42,8 @@ def _near(life: tuple[float, float], now_s: float) -> str | None:
 
 
 @lru_cache(maxsize=4)
-def _life(pem: bytes, *, last: bool = False) -> tuple[float, float]:
-    """From when to when, on the Unix clock: of the first certificate there, or of the one that ends last."""
-    from cryptography import x509
+def _lives(cert: bytes, ca: bytes) -> list[tuple[float, float]]:
+    """The validity periods of the certificate and of its issuers, in Unix time."""
+    from paramserver.wire.tls_chain import chain
 
-    found = x509.load_pem_x509_certificates(pem)
-    one = max(found, key=lambda each: each.not_valid_after_utc) if last else found[0]
-    return one.not_valid_before_utc.timestamp(), one.not_valid_after_utc.timestamp()
+    return [(one.not_valid_before_utc.timestamp(), one.not_valid_after_utc.timestamp()) for one in chain(cert, ca)]

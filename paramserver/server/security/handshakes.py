@@ -58,4 +58,4 @@ def explained(line: str) -> str:
     found = FAILED.search(line)
     if found is None:
         return ""
-    return f"whoever connects as a client {tls_problems.why_named(found[1], found[2] or '')}; {tls_problems.HOW}"
+    return f"a gRPC client {tls_problems.why_named(found[1], found[2] or '')}; {tls_problems.HOW}"

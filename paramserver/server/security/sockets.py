@@ -37,10 +37,10 @@ class SocketSecurity:
         if self.certificates is None:
             return connection
         other = _other(connection)
-        secured = await self._secured(connection, f"whoever connects from {other} as a node", None)
+        secured = await self._secured(connection, f"the peer at {other}", None)
         if not tls.is_node(tls_socket.certificate_of(secured)):
             secured.close()
-            problem = f"whoever connects from {other} as a node shows a client's certificate"
+            problem = f"the peer at {other} presented a client certificate (no serverAuth) on the port for nodes"
             self.tell(problem)
             raise ConnectionRefusedError(problem)
         return secured
@@ -85,4 +85,4 @@ def _other(connection: socket.socket) -> str:
     try:
         return str(connection.getpeername()[0])
     except OSError:
-        return "a host that is gone"
+        return "a disconnected host"

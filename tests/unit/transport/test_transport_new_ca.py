@@ -69,7 +69,7 @@ def test_the_old_ca_is_trusted_until_it_is_dropped(folders: dict[str, Path]) -> 
     old, new, alone = folders["old"], folders["new"], folders["alone"]
     assert greeted(files(alone, alone, HOST), files(new, new, "client"))
     assert not greeted(files(alone, alone, HOST), files(old, old, "client"))
-    with pytest.raises(BadCertificates, match="another CA"):
+    with pytest.raises(BadCertificates, match="untrusted CA"):
         Certificates(files(alone, old, HOST))
 
 
@@ -104,7 +104,7 @@ def test_a_host_that_a_new_ca_leaves_out_is_named(
     folder = shutil.copytree(folders["old"], tmp_path / "fewer")
     for hosts, named in (("::1", True), (f"::1,{HOST}", False)):
         assert main(["certs", "create", str(folder), "--hosts", hosts, "--new-ca"]) == 0
-        assert (f"of an old CA, which ends with --drop-old-ca: {HOST}." in capsys.readouterr().err) is named
+        assert (f"issued by an old CA: {HOST}." in capsys.readouterr().err) is named
 
 
 def test_the_end_of_the_ca_is_told_a_year_before(folders: dict[str, Path]) -> None:

@@ -193,14 +193,14 @@ def test_an_end_wakes_whoever_receives_and_gives_no_encrypted_bytes(folder: Path
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("CERTIFICATE_VERIFY_FAILED: certificate has expired", "shows a certificate that has expired"),
-        ("CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate", "that comes from another CA"),
-        ("CERTIFICATE_VERIFY_FAILED: unsupported certificate purpose", "that is for another role"),
-        ("CERTIFICATE_VERIFY_FAILED: something new", "that is refused: something new"),
-        ("TLSV1_ALERT_UNKNOWN_CA", "does not trust the CA of this side's certificate"),
-        ("PEER_DID_NOT_RETURN_A_CERTIFICATE", "shows no certificate"),
-        ("HTTP_REQUEST", "speaks plain text, and this side TLS"),
-        ("WRONG_VERSION_NUMBER", "speaks plain text, and this side TLS"),
+        ("CERTIFICATE_VERIFY_FAILED: certificate has expired", "presented a certificate that has expired"),
+        ("CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate", "issued by an untrusted CA"),
+        ("CERTIFICATE_VERIFY_FAILED: unsupported certificate purpose", "the wrong extended key usage"),
+        ("CERTIFICATE_VERIFY_FAILED: something new", "that was rejected: something new"),
+        ("TLSV1_ALERT_UNKNOWN_CA", "does not trust the CA of our certificate"),
+        ("PEER_DID_NOT_RETURN_A_CERTIFICATE", "presented no certificate"),
+        ("HTTP_REQUEST", "uses plain text, but this process uses TLS"),
+        ("WRONG_VERSION_NUMBER", "uses plain text, but this process uses TLS"),
     ],
 )
 def test_what_grpc_logs_of_a_handshake_is_said_in_our_words(words: str, said: str) -> None:
@@ -217,7 +217,7 @@ def test_files_that_do_not_fit_are_not_taken_up(folder: Path, tmp_path: Path, mo
     key = (tmp_path / f"{HOST}.key").read_bytes()
     (tmp_path / f"{HOST}.key").write_bytes((folder / f"{HOST}.key").read_bytes())
     assert held.current() is first
-    with pytest.raises(BadCertificates, match="this is not its key"):
+    with pytest.raises(BadCertificates, match="the key does not match"):
         Certificates(files(tmp_path))
     (tmp_path / f"{HOST}.key").write_bytes(key)
     assert held.current().cert == first.cert
@@ -265,7 +265,7 @@ def test_an_access_token_may_come_from_a_file_that_windows_saved(folder: Path) -
     "text", ["\udcff\udcfepst_1_secret", "\u201cpst_1_secret\u201d", "pst_1_secret\nshown once"], ids=ascii
 )
 def test_an_access_token_that_no_call_can_carry_is_refused_at_once(folder: Path, text: str) -> None:
-    with pytest.raises(InvalidArgument, match=r"the access token .* has '.+' at place \d+") as caught:
+    with pytest.raises(InvalidArgument, match=r"the access token .* has '.+' at position \d+") as caught:
         certificates_to_show(files(folder, "client"), {ACCESS_TOKEN: text})
     assert "secret" not in str(caught.value)
 
@@ -290,6 +290,15 @@ def test_grpc_takes_files_with_a_byte_order_mark(folder: Path, tmp_path: Path) -
 def test_files_in_utf_16_are_called_that(folder: Path, tmp_path: Path, encoding: str) -> None:
     with pytest.raises(BadCertificates, match=r"ca\.crt is in UTF-16; save it again"):
         Certificates(saved_as(folder, tmp_path, encoding))
+
+
+@pytest.mark.parametrize(
+    ("contents", "cause"), [(b"", "is empty"), (b"-----BEGIN X-----\rAA\r", "has CR line endings")]
+)
+def test_other_unreadable_files_are_named(folder: Path, tmp_path: Path, contents: bytes, cause: str) -> None:
+    (tmp_path / "key").write_bytes(contents)
+    with pytest.raises(BadCertificates, match=f"key {cause}"):
+        Certificates(replace(files(folder), key=tmp_path / "key"))
 
 
 def test_new_files_that_could_not_be_opened_are_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -325,7 +334,7 @@ def test_a_certificate_that_ends_soon_is_an_alarm_until_it_is_made_again(
 
     assert after(0) == after(89) == []
     (told,) = after(91)
-    assert f"{HOST}.crt ends at" in told
+    assert f"{HOST}.crt expires at" in told
     assert after(101) == [told]
     certificates.create(tmp_path, [HOST], days=200, now=made)
     assert after(101) == []
