@@ -33,7 +33,7 @@ def life(text: str) -> int:
     found = re.fullmatch(r"([0-9]{1,9})([smhd])", text)
     life_s = int(found[1]) * SECONDS[found[2]] if found else 0
     if not 0 < life_s <= LIFE_S_MAX:
-        raise ValueError("expected a number and its unit, such as 30d, 12h, 45m or 90s, of ten years at most")
+        raise ValueError("expected a duration of at most ten years, such as 30d, 12h, 45m or 90s")
     return life_s
 
 
@@ -54,7 +54,7 @@ def _create(values: flags.Values) -> int:
     if values["json"]:
         print(json.dumps({"token": made, "behind": known.behind}))
         return codes.OK
-    print("this is shown once; give it to its owner as PARAMSERVER_ACCESS_TOKEN", file=sys.stderr)
+    print("this token is shown only once; clients set it as PARAMSERVER_ACCESS_TOKEN", file=sys.stderr)
     print(made)
     return codes.OK
 
@@ -68,27 +68,27 @@ def _list(values: flags.Values) -> int:
         (token.token, token.role, escape(token.models or "all"), _date(token.ends_s) if token.ends_s else "never")
         for token in known
     ]
-    print("\n".join(listing(("token", "role", "models", "ends"), rows)))
+    print("\n".join(listing(("token", "role", "models", "expires"), rows)))
     return codes.OK
 
 
 def _revoke(values: flags.Values) -> int:
     token = values["TOKEN"]
     if all(one.token != token for one in _asked(values, lambda admin: admin.tokens()).tokens):
-        raise CommandError(f"no token {escape(token)}", "paramserver token list shows them", code=codes.USAGE)
+        raise CommandError(f"no token {escape(token)}", "paramserver token list shows the token ids", code=codes.USAGE)
     known = _asked(values, lambda admin: admin.revoke_token(token))
     _tell_behind(known)
     if values["json"]:
         print(json.dumps({"revoked": token, "behind": known.behind}))
     elif not known.tokens:
-        print("that was the last one: now every certificate may do everything", file=sys.stderr)
+        print("revoked the last token: every client certificate now has full access", file=sys.stderr)
     return codes.OK
 
 
 def _tell_behind(known: Tokens) -> None:
     if known.behind:
         nodes = ", ".join(map(str, known.behind))
-        print(f"! nodes {nodes} do not know of it yet: they will when they are reached", file=sys.stderr)
+        print(f"! nodes {nodes} have not confirmed the change; they apply it when they reconnect", file=sys.stderr)
 
 
 def _date(unix_s: int) -> str:
@@ -101,28 +101,28 @@ def token_id(text: str) -> str:
 
 
 CREATE = Verb(
-    "Make an access token. It is shown once: the servers store only its hash.",
+    "Create an access token. It is printed only once, because the servers store only its hash.",
     "example:\n  paramserver token create --role worker --model 'run1*' --ttl 30d --servers ps-1:7101\n",
     (
         Flag("--role", "reader, worker or admin", flags.choice("reader", "worker", "admin"), required=True),
-        Flag("--model", "only for models of such a name; not for an admin [all]", flags.name_value, metavar="PATTERN"),
-        Flag("--ttl", "when it ends, from now on [never]", life, metavar="30d"),
+        Flag("--model", "limit a reader or worker to matching models [all]", flags.name_value, metavar="PATTERN"),
+        Flag("--ttl", "time until the token expires [never]", life, metavar="30d"),
         *LOOKING,
     ),
     "token create",
     _create,
 )
 LIST = Verb(
-    "The access tokens of a cluster, without what is secret of them.",
+    "List the cluster's access tokens, without their secrets.",
     "example:\n  paramserver token list --servers ps-1:7101\n",
     LOOKING,
     "token list",
     _list,
 )
 REVOKE = Verb(
-    "End a token, and the calls that run under it, on all servers.",
+    "Revoke a token on all servers, and end the calls that use it.",
     "example:\n  paramserver token revoke 3f2a9c01 --servers ps-1:7101\n",
-    (Flag("TOKEN", "its id, as token list shows it", token_id, required=True), *LOOKING),
+    (Flag("TOKEN", "the token id that token list shows", token_id, required=True), *LOOKING),
     "token revoke",
     _revoke,
 )

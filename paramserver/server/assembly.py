@@ -40,6 +40,7 @@ from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.rpc.watch import Announced, Board, WatchService
+from paramserver.server.security.clock import ClusterClock
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
@@ -78,6 +79,7 @@ class Assembly:
         taken_up: Callable[[], None] = lambda: None,
         tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None,
         secured: bool = False,
+        wall: ClusterClock | None = None,
         told: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
         alarms: Callable[[], Iterable[str]] = tuple,
@@ -169,7 +171,7 @@ class Assembly:
             state=lambda: WAITING if self.waiting else "removed" if self.hosting.removed else "serving",
             disk_full=disk_full,
             reshape=ReshapeService(self.catalogue_leader, catalogue),
-            tokens=TokensService(self.catalogue_leader, catalogue, secured=secured),
+            tokens=TokensService(self.catalogue_leader, catalogue, secured=secured, wall=wall),
             backup=BackupService(self.catalogue_leader, catalogue, secured=secured),
             load=self.load,
             picture=picture,

@@ -25,7 +25,8 @@ ALLOWED = {
     "paramserver/lab/chaos/run.py": "dates a result",
     "paramserver/admin/certificates.py": "dates certificates",
     "paramserver/admin/backup_folder.py": "dates backups",
-    "paramserver/server/security/tokens.py": "access tokens end at a date",
+    "paramserver/server/security/clock.py": "access tokens end at a date",
+    "paramserver/wire/tls_chain.py": "shows the time when a certificate is out of date",
     "paramserver/server/security/expiry.py": "certificates end at a date",
 }
 

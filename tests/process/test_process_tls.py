@@ -23,6 +23,7 @@ from paramserver.admin import certificates, status
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
+from paramserver.server.security.clock import READ_CLOCK
 from paramserver.wire.channels import open_channel
 from paramserver.wire.frames import BlockFrame
 from paramserver.wire.tls import ENVIRONMENT, Tls, certificates_of
@@ -242,27 +243,29 @@ def test_an_expired_certificate_is_refused_at_both_ends(cluster: Cluster, folder
         with socket.create_connection((HOST, port), 60) as connection:
             with context.wrap_socket(connection, server_hostname=HOST) as secured:
                 assert reply(secured) == b""
-    told = "whoever connects as a client shows a certificate that has expired"
+    told = "a gRPC client presented a certificate that has expired"
     await_said(cluster, told)
     log = cluster.servers[1].output()
     assert "Handshake failed" not in log
     assert log.count(told) == 1, "not one for each attempt"
-    await_said(cluster, f"whoever connects from {HOST} as a node shows a certificate that has expired")
-    await_said(cluster, f"the client at {HOST} shows a certificate that has expired")
+    await_said(cluster, f"the peer at {HOST} presented a certificate that has expired")
+    await_said(cluster, f"the client at {HOST} presented a certificate that has expired")
 
 
 def test_a_foreign_certificate_is_refused_at_both_ends(cluster: Cluster, folder: Path) -> None:
-    assert "shows a certificate that comes from another CA" in refused(cluster, files(folder / "foreign", CLIENT))
-    told = "client does not trust the CA of this side's certificate"
+    assert "presented a certificate that was issued by an untrusted CA" in refused(
+        cluster, files(folder / "foreign", CLIENT)
+    )
+    told = "client does not trust the CA of our certificate"
     await_said(cluster, told)
     good, foreign = files(folder / "good", CLIENT), files(folder / "foreign", CLIENT)
     mixed = Tls(good.ca, foreign.cert, foreign.key)
-    assert f"{foreign.cert} comes from another CA than this side trusts ({good.ca})" in refused(cluster, mixed)
+    assert f"{foreign.cert} was issued by an untrusted CA ({good.ca})" in refused(cluster, mixed)
 
 
 def test_plain_text_to_a_port_of_tls_is_said_at_both_ends(cluster: Cluster) -> None:
-    assert "speaks TLS, and this side plain text" in refused(cluster, None)
-    told = "client speaks plain text, and this side TLS"
+    assert "uses TLS, but this process has no certificates" in refused(cluster, None)
+    told = "client uses plain text, but this process uses TLS"
     await_said(cluster, told)
 
 
@@ -273,11 +276,11 @@ def test_a_client_is_no_node(cluster: Cluster, folder: Path, tmp_path: Path) -> 
         [*command, str(tmp_path), *flags(files(folder / "good", CLIENT))], capture_output=True, text=True, check=False
     )
     assert told.returncode == 2
-    assert "client.crt is a client's certificate; a server needs that of a node" in told.stderr
+    assert "client.crt lacks the extended key usage serverAuth" in told.stderr
     with open_channel(cluster.addresses[1], (), certificates_of(files(folder / "good", CLIENT))) as channel:
-        for method in ("/consensus.v1.Peer/Introduce", "/paramserver.v1.Internal/Execute"):
+        for method in ("/consensus.v1.Peer/Introduce", "/paramserver.v1.Internal/Execute", READ_CLOCK):
             call: Any = channel.unary_unary(method)
-            with pytest.raises(grpc.RpcError, match="is for nodes, and this certificate is a client's"):
+            with pytest.raises(grpc.RpcError, match="is for nodes only"):
                 call(b"", timeout=60)
             await_said(cluster, f"refused {method} to {HOST}: {method} is for nodes")
 
@@ -313,7 +316,7 @@ def test_a_file_of_settings_names_certificates(folder: Path, tmp_path: Path) -> 
         plain = os.environ | environment(None)
         told = subprocess.run(command, env=plain, cwd=tmp_path, capture_output=True, text=True, check=False)
         assert told.returncode == code, told.stderr
-    assert "this is not its key" in told.stderr
+    assert "the key does not match" in told.stderr
 
 
 def test_tls_to_a_plain_server_is_said_at_both_ends(folder: Path, tmp_path: Path) -> None:
@@ -321,9 +324,9 @@ def test_tls_to_a_plain_server_is_said_at_both_ends(folder: Path, tmp_path: Path
         for name in ENVIRONMENT:
             patch.delenv(name, raising=False)
         with Cluster(1, folder=tmp_path, options=SMALL) as plain:
-            with pytest.raises(paramserver.errors.Unavailable, match="speaks plain text, and this side TLS"):
+            with pytest.raises(paramserver.errors.Unavailable, match="uses plain text, but this process uses TLS"):
                 paramserver.connect(plain.endpoints, tls=files(folder / "good", CLIENT), timeout=20)
-            await_said(plain, "speaks TLS, and this server plain text")
+            await_said(plain, "uses TLS, but this server has no certificates")
             told = plain.command("token", "create", "--role", "admin")
             assert (told.returncode, told.stdout) == (3, "")
             assert "without certificates everybody could read the tokens" in told.stderr

@@ -63,7 +63,7 @@ def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         with Cluster(folder=tmp_path_factory.mktemp("guarded"), options=options) as running:
             caught_up(running)
             admin = Admin(list(running.addresses.values()))
-            with pytest.raises(Refused, match="the first token has to be an admin's"):
+            with pytest.raises(Refused, match="must be a non-expiring admin token"):
                 admin.create_token("worker")
             patch.setenv(ACCESS_TOKEN, made(running, folder, "admin").access_token)
             yield running
@@ -178,6 +178,62 @@ def test_a_reader_pulls_and_a_worker_trains_the_models_it_names(cluster: Cluster
             client.model("run1_a").pull()
 
 
+def test_a_token_for_a_name_covers_its_internal_models_and_no_others(
+    cluster: Cluster, folder: Path, tmp_path: Path
+) -> None:
+    plain: dict[str, Any] = {"optimizer": paramserver.sgd(1.0), "initial": ZEROS}
+    with paramserver.connect(cluster.endpoints) as client:
+        client.model("llama-3.1", ZEROS, **plain).close()
+    with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="llama-3")) as client:
+        with pytest.raises(paramserver.errors.NotFound):
+            client.describe("llama-3.0")
+        for name, mode in (("0", paramserver.rounds()), ("buffers", None), ("lightning", None)):
+            with client.model(f"llama-3.{name}", ZEROS, mode=mode, **plain) as model:
+                assert model.pull()["w"][0] == 0
+        with paramserver.Publisher(client, "llama-3", part=(0, 1)) as publisher:
+            publisher.publish(ONES, version=1)
+        assert paramserver.Subscriber(client, "llama-3").pull()["w"][0] == 1
+        client.save("llama-3.buffers", tmp_path / "saved.npz")
+        client.load(tmp_path / "saved.npz")
+        for call in (
+            lambda: client.model("llama-3.1"),
+            lambda: client.model("llama-3.1", ZEROS, mode=paramserver.rounds(), **plain),
+            lambda: client.model("llama-3.2", ZEROS, **plain),
+            lambda: client.describe("llama-3.final"),
+        ):
+            with pytest.raises(paramserver.errors.FailedPrecondition, match="is for models called llama-3, and not"):
+                call()
+
+
+def test_a_worker_removes_only_models_without_values(cluster: Cluster, folder: Path) -> None:
+    with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="reused")) as client:
+        catalogue = client._catalogue
+
+        def wait(work: Any) -> Any:
+            return client._calls.result(client._calls.start(work, 60, "a call"))
+
+        paramserver.Publisher(client, "reused").close()  # a name without versions makes room for a model
+        client.model("reused", ZEROS, optimizer=paramserver.sgd(1.0), initial=ONES).close()
+        found = client.describe("reused")
+        wait(catalogue.give_up_load(wait(catalogue.load(found.spec, 0, ())).model))
+        for options in ({"force": True}, {"force": False}, {"force": False, "unpublished": True}):
+            with pytest.raises(paramserver.errors.FailedPrecondition, match="requires the admin role"):
+                wait(catalogue.delete(found, **options))
+        with pytest.raises(paramserver.errors.FailedPrecondition, match="the load is over"):
+            wait(catalogue.give_up_load(found))
+        assert client.model("reused").pull()["w"][0] == 1
+
+
+def test_a_reader_with_a_limited_token_learns_that_its_model_was_deleted(cluster: Cluster, folder: Path) -> None:
+    shown = made(cluster, folder, "reader", models="deleted")
+    with paramserver.connect(cluster.endpoints) as owner, paramserver.connect(cluster.endpoints, tls=shown) as client:
+        owner.model("deleted", ZEROS, optimizer=paramserver.sgd(1.0), initial=ZEROS).close()
+        model = client.model("deleted")
+        owner.delete("deleted")
+        with pytest.raises(paramserver.errors.NotFound):
+            model.pull()
+
+
 def test_the_path_of_gradients_and_weights_asks_for_the_model_too(cluster: Cluster, folder: Path) -> None:
     """Whoever knows a model's number, and leaves group 0 out, gets no further."""
     with paramserver.connect(cluster.endpoints) as client:
@@ -285,6 +341,6 @@ def test_a_server_that_is_cut_off_honours_tokens_for_a_while_only(folder: Path, 
                         return str(error.details())  # type: ignore[attr-defined]
                     return None
 
-                assert "cannot tell whether the token holds" in cut.wait_for(cause, "its end", 120, poll_s=0.5)
+                assert "cannot check the token" in cut.wait_for(cause, "its end", 120, poll_s=0.5)
                 cut.restart(2)
                 cut.wait_for(lambda: cause() is None, "word from the others", 60, poll_s=0.5)

@@ -17,17 +17,18 @@ from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import Caller
-from paramserver.server.catalogue.state import Member, Model, Node
+from paramserver.server.catalogue.state import Member, Model, Node, Role
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Calls, Context, Unary
 from paramserver.server.rpc.groups import Groups
-from paramserver.server.security.tokens import check_model, limited
+from paramserver.server.security.tokens import CALLER, check_model, forbidden, limited
 from paramserver.server.shard.commands import Loaded
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import checksum
-from paramserver.wire.errors import Reason, Refusal, invalid, refuse_problems
+from paramserver.wire.errors import invalid, refuse_problems
 from paramserver.wire.protos import check_spec_size, valid_spec_from_proto, view_to_proto
-from paramserver.wire.spec import NAME_CHARACTERS_MAX, ModelSpec, name_problems
+from paramserver.wire.spec import NAME_CHARACTERS_MAX, Mode, ModelSpec, name_problems
+from paramserver.wire.versions import SEPARATOR
 
 SERVICE = "paramserver.v1.Catalogue"
 SECRET_BYTES = (16, 64)
@@ -93,23 +94,43 @@ class CatalogueService:
 
         async def call(request: Any, context: Context) -> Message:
             if limited():
-                check_model(self._name_in(request))
+                await self._check_scope(request)
             return await serve(request, context)
 
         return call
 
-    def _name_in(self, request: Any) -> str:
-        """Of the model that a request is about. Raises `Refusal` where this node does not lead, or there is none."""
+    async def _check_scope(self, request: Any) -> None:
+        """Raises `Refusal` unless the caller's token covers every model that the request names."""
         if hasattr(request, "spec"):
-            return str(request.spec.name)
-        if getattr(request, "name", ""):
-            return str(request.name)
+            spec = await _spec(request.spec)
+            check_model(spec.name, spec.mode)
+            name = spec.name
+        else:
+            name = getattr(request, "name", "")
         self._leader.require_leadership()
-        of = next((getattr(request, name) for name in WITHIN if hasattr(request, name)), request)
-        found = self._machine.models.get(of.model) if self._machine is not None else None
-        if found is None:
-            raise Refusal(Reason.NOT_FOUND, f"no model has the id {of.model}", field="model")
-        return found.spec.name
+        if name:
+            found = self._machine.named(self._machine.known_as(name)) if self._machine is not None else None
+            check_model(name, None if found is None else found.spec.mode)
+        else:
+            of = next((getattr(request, part) for part in WITHIN if hasattr(request, part)), request)
+            spec = self._leader.describe(model=of.model).spec
+            check_model(spec.name, spec.mode)
+
+    def _check_may_delete(self, request: pb.DeleteModelRequest) -> None:
+        """Workers may delete only models without values: their own unfinished load, a model that they hold the
+        initialization lease of, and a published name without versions. Raises `Refusal`."""
+        caller = CALLER.get()
+        if caller is None or caller.role is Role.ADMIN:
+            return
+        if request.model and not request.force:
+            if request.loading:  # the state machine checks that this session is the one that loads it
+                return
+            found = self._leader.describe(model=request.model)
+            if not found.open and found.initialization.session == request.session:
+                return
+            if request.unpublished and found.spec.mode is Mode.PUBLISHED and SEPARATOR not in found.spec.name:
+                return
+        raise forbidden(f"{caller.name} may not call DeleteModel, which requires the admin role")
 
     async def _describe_cluster(self, _: pb.DescribeClusterRequest, context: Context) -> pb.ClusterDescription:
         """Answered by any node, from what it knows."""
@@ -156,6 +177,7 @@ class CatalogueService:
         )
 
     async def _delete_model(self, request: pb.DeleteModelRequest, context: Context) -> pb.DeleteModelResponse:
+        self._check_may_delete(request)
         caller = _caller(request.session, request.sequence, request.secret)
         await self._leader.lifecycle.delete_model(
             caller,

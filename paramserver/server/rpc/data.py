@@ -35,7 +35,7 @@ from paramserver.server.rpc.pull_lanes import PullLanes, Replies
 from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.rpc.read_budget import Held, NoRoom, WritingRoom
 from paramserver.server.rpc.turns import Turns
-from paramserver.server.security.tokens import check_model
+from paramserver.server.security.tokens import check_model, limited
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.streams import Stream
 from paramserver.v1 import paramserver_pb2 as pb
@@ -227,12 +227,15 @@ class DataService:
         self._check_model(hello.group, hello.model)
         return hello
 
-    def _check_model(self, group: GroupId, model: int) -> None:
-        """For callers that may touch only some models. Another node says for itself whom it serves."""
+    def _check_model(self, group: GroupId, model: int, unknown: Reason = Reason.NOT_READY) -> None:
+        """For callers that may touch only some models. Another node says for itself whom it serves. `unknown`: the
+        reason if this replica lacks the model; the client may retry in either case."""
         hosted = self._groups.hosted.get(group)
-        if hosted is not None and group:
+        if hosted is not None and group and limited():
             shard = hosted.machine.shards.get(model)
-            check_model(shard.info.create.spec.name if shard is not None else None)
+            if shard is None:
+                raise Refusal(unknown, "this server does not know the model", code="UNAVAILABLE", retry_after_ms=50)
+            check_model(shard.info.create.spec.name, shard.info.create.spec.mode)
 
     def _leader(self, group: GroupId, field: str = "hello.group") -> ShardLeader:
         leader = self._leaders.get(group)
@@ -304,7 +307,7 @@ class DataService:
     async def _pull(self, request: pb.PullRequest, context: Context) -> None:
         if request.cluster != self._cluster:
             raise Refusal(Reason.WRONG_CLUSTER, "the request is for another cluster", field="cluster")
-        self._check_model(request.group, request.model)
+        self._check_model(request.group, request.model, Reason.NOT_FOUND)  # the reader then asks if it was deleted
         which = request.WhichOneof("want")
         if which is None:
             raise invalid("want", "version or min_version", "neither")

@@ -14,7 +14,8 @@ from paramserver.server.catalogue.state import AccessToken, Role
 from paramserver.server.catalogue.tokens import TOKENS_MAX, RevokeToken
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
-from paramserver.server.security.tokens import ends_s, first_ended
+from paramserver.server.security.clock import ClusterClock
+from paramserver.server.security.tokens import check_settled, first_ended
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal, invalid
 
@@ -22,7 +23,10 @@ from paramserver.wire.errors import Reason, Refusal, invalid
 class TokensService:
     """`secured`: the server's connections are under TLS."""
 
-    def __init__(self, leader: CatalogueLeader, machine: CatalogueMachine, *, secured: bool) -> None:
+    def __init__(
+        self, leader: CatalogueLeader, machine: CatalogueMachine, *, secured: bool, wall: ClusterClock | None = None
+    ) -> None:
+        self._wall = wall or ClusterClock()
         self._leader = leader
         self._machine = machine
         self._secured = secured
@@ -34,7 +38,8 @@ class TokensService:
         match request.WhichOneof("kind"):
             case "create":
                 made = self._made(request, first=not known)
-                if len(known) >= TOKENS_MAX and (ended := first_ended(known.values())) is not None:
+                ended = first_ended(known.values(), self._wall.now_s()) if self._wall.settled else None
+                if len(known) >= TOKENS_MAX and ended is not None:
                     await self._leader.commit(RevokeToken(ended.token))
                 behind = await self._leader.change_token(made)
             case "revoke":
@@ -42,8 +47,8 @@ class TokensService:
                 if left and not any(token.role is Role.ADMIN and not token.ends_s for token in left):
                     raise Refusal(
                         Reason.CONFLICT,
-                        "no admin's token that does not end would be left, for nobody could make another one",
-                        hint="make one first, or revoke the others before it",
+                        "cannot revoke the last non-expiring admin token while other tokens exist",
+                        hint="create another admin token first, or revoke the other tokens first",
                     )
                 behind = await self._leader.change_token(RevokeToken(request.revoke.token))
         found = [protos.from_token(token) for token in self._machine.placement.tokens.values()]
@@ -54,7 +59,9 @@ class TokensService:
     def _made(self, request: pb.TokensRequest, *, first: bool) -> AccessToken:
         if not self._secured:
             raise without_certificates()
-        request.create.ends_s = ends_s(request.life_s)
+        if request.life_s:
+            check_settled(self._wall)
+        request.create.ends_s = round(self._wall.now_s()) + request.life_s if request.life_s else 0
         try:
             made: AccessToken = read(AccessToken, request.create)
         except ValueError:
@@ -62,14 +69,14 @@ class TokensService:
         if made.role is Role.ADMIN and made.models:
             raise Refusal(
                 Reason.INVALID,
-                "an admin's token cannot be for some models only, for it can make one for all",
+                "an admin token cannot be limited to some models, because it can create unlimited tokens",
                 field="create.models",
-                hint="leave out --model, or make a worker's",
+                hint="omit --model, or use --role worker",
             )
         if first and (made.role is not Role.ADMIN or request.life_s):
             raise Refusal(
                 Reason.CONFLICT,
-                "the first token has to be an admin's that does not end, for nobody could make another one",
+                "the first token must be a non-expiring admin token, because only admins can create more tokens",
                 hint="paramserver token create --role admin",
             )
         return made
@@ -78,6 +85,6 @@ class TokensService:
 def without_certificates() -> Refusal:
     return Refusal(
         Reason.CONFLICT,
-        "without certificates everybody could read the tokens",
-        hint="give all servers certificates first: paramserver certs create",
+        "access tokens require TLS: without certificates everybody could read the tokens",
+        hint="start all servers with certificates first: paramserver certs create",
     )

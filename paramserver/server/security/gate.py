@@ -9,7 +9,6 @@ leaves a line. Must not know: what methods do. Which models a caller may touch, 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 
@@ -19,15 +18,16 @@ import grpc.aio
 from paramserver.server.catalogue.state import Role
 from paramserver.server.rpc.calls import abort
 from paramserver.server.rpc.connections import connection_of
-from paramserver.server.security.tokens import CALLER, Caller, Tokens
+from paramserver.server.security.clock import READ_CLOCK
+from paramserver.server.security.tokens import CALLER, Caller, Tokens, audit
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.tls import is_node
 from paramserver.wire.tls_problems import HOW, I_SPEAK_TLS
 
-audit = logging.getLogger("paramserver.audit")
-
 CHANGE_TOKENS = ("/paramserver.v1.Admin/Tokens", "/paramserver.v1.Admin/Restore")
-OF_NODES = ("/consensus.v1.Peer/", "/paramserver.v1.Internal/")
+OF_NODES = ("/consensus.v1.Peer/", "/paramserver.v1.Internal/", READ_CLOCK)
+CLEANS_UP = "/paramserver.v1.Catalogue/DeleteModel"
+"""Workers call it to remove models that never got any values. The service rejects their other deletions."""
 ALLOWED = {
     Role.READER: (
         "Catalogue/DescribeCluster",
@@ -90,6 +90,8 @@ class Gate(grpc.aio.ServerInterceptor):
         method = handler_call_details.method
         if method == I_SPEAK_TLS:
             return grpc.unary_unary_rpc_method_handler(self._other_speaks_tls)
+        if method == READ_CLOCK and self._secured:
+            return self._guarded(grpc.unary_unary_rpc_method_handler(self._read_clock), method)
         handler = await continuation(handler_call_details)
         return self._guarded(handler, method) if handler is not None and self._secured else handler
 
@@ -105,18 +107,13 @@ class Gate(grpc.aio.ServerInterceptor):
                 return await serve(request, context)
             CALLER.set(caller)
             try:
-                async with asyncio.timeout(caller.left_s) as until:
+                async with asyncio.timeout(None) as until:
                     with self._tokens.running(caller, until):
                         return await serve(request, context)
             except TimeoutError:
                 if not until.expired():
                     raise
-            try:
-                self._tokens.check_word()
-                ended = Refusal(Reason.UNTRUSTED, f"{caller.name} has ended or was revoked")
-            except Refusal as unsure:
-                ended = unsure
-            return await self._refuse(method, context, ended)
+            return await self._refuse(method, context, self._tokens.why_ended(caller))
 
         return MAKERS[handler.request_streaming, handler.response_streaming](call)
 
@@ -132,14 +129,15 @@ class Gate(grpc.aio.ServerInterceptor):
                 audit.info("%s (node) from %s calls %s", certificate, host, method)
             return None
         if of_nodes:
-            raise Refusal(Reason.FORBIDDEN, f"{method} is for nodes, and this certificate is a client's")
+            raise Refusal(Reason.FORBIDDEN, f"{method} is for nodes only, and the caller has a client certificate")
         if self._tokens.needed:
             metadata = dict(context.invocation_metadata() or ())
             caller = self._tokens.holder(str(metadata.get("authorization", "")), host)
         else:
             caller = Caller(certificate, Role.ADMIN)
-        if caller.role < needed:
-            raise Refusal(Reason.FORBIDDEN, f"{caller.name} may not call {method}, which takes a {needed.name.lower()}")
+        if caller.role < (Role.WORKER if method == CLEANS_UP else needed):
+            problem = f"{caller.name} may not call {method}, which requires the {needed.name.lower()} role"
+            raise Refusal(Reason.FORBIDDEN, problem)
         if needed is Role.ADMIN:
             audit.info("%s from %s calls %s", caller.name, host, method)
         return caller
@@ -148,7 +146,10 @@ class Gate(grpc.aio.ServerInterceptor):
         audit.warning("refused %s to %s: %s", method, connection_of(context.peer())[0], refusal.message)
         await abort(context, refusal)
 
+    async def _read_clock(self, _request: bytes, _context: Any) -> bytes:
+        return self._tokens.wall.reading()
+
     async def _other_speaks_tls(self, _request: bytes, context: Any) -> bytes:
         host = connection_of(context.peer())[0]
-        self._tell(f"the client at {host} speaks TLS, and this server plain text; {HOW}")
+        self._tell(f"the client at {host} uses TLS, but this server has no certificates; {HOW}")
         return b""

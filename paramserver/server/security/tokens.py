@@ -10,24 +10,28 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import hmac
+import logging
 import time
 from asyncio import Timeout, get_running_loop
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
-from fnmatch import fnmatchcase
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.state import AccessToken, Role
+from paramserver.server.security.clock import ClusterClock
+from paramserver.server.security.scope import covers
 from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.spec import composed
+from paramserver.wire.spec import Mode
+
+audit = logging.getLogger("paramserver.audit")
 
 NOBODY = AccessToken("", bytes(32), Role.READER)
 """Compared with where there is no token of that id, which then takes as long."""
 GUESSES_MAX = 10
 GUESSES_S = 60.0
 GUESSERS_MAX = 1024
-_CREATE = "an admin makes one: paramserver token create"
+_CREATE = "an admin can create a token with: paramserver token create"
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +42,6 @@ class Caller:
     role: Role
     token: str = ""
     models: str = ""
-    left_s: float | None = None
-    """Until the token ends."""
 
 
 CALLER: ContextVar[Caller | None] = ContextVar("caller", default=None)
@@ -52,19 +54,21 @@ def limited() -> bool:
     return caller is not None and bool(caller.models)
 
 
-def check_model(name: str | None) -> None:
-    """Raises `Refusal` if this call may not touch the model; None: it is not known here."""
+def check_model(name: str, mode: Mode | None) -> None:
+    """Raises `Refusal` if this call may not access the model. `mode` is None if the model does not exist."""
     caller = CALLER.get()
-    if caller is None or not caller.models:
-        return
-    # The weights of a published version are a model called NAME@VERSION.
-    if name is not None:
-        wanted, pattern = composed(name), composed(caller.models)
-        if any(fnmatchcase(one, pattern) for one in (wanted, wanted.rpartition("@")[0])):
-            return
-    if name is None:
-        raise Refusal(Reason.NOT_READY, "this server does not know the model yet", retry_after_ms=50)
-    raise Refusal(Reason.FORBIDDEN, f"{caller.name} is for models called {caller.models}, and not for {name!r}")
+    if caller is not None and caller.models and not covers(caller.models, name, mode):
+        raise forbidden(
+            f"{caller.name} is for models called {caller.models}, and not for {name!r}",
+            "use a token whose --model pattern matches this name",
+        )
+
+
+def forbidden(problem: str, hint: str = "") -> Refusal:
+    """Log a call that a service rejects after the gate admitted it, and return the refusal to raise."""
+    refusal = Refusal(Reason.FORBIDDEN, problem, hint=hint)
+    audit.warning("refused a call: %s", refusal.message)
+    return refusal
 
 
 class Guesses:
@@ -81,7 +85,7 @@ class Guesses:
         count, until_s = self._wrong.get((host, token), (0, 0.0))
         left_s = until_s - self._clock()
         if count >= GUESSES_MAX and left_s > 0:
-            problem = f"{host} showed {count} wrong secrets for token {token}; it may try again in {left_s:.0f} s"
+            problem = f"{host} sent {count} wrong secrets for token {token}; it may try again in {left_s:.0f} s"
             raise Refusal(Reason.UNTRUSTED, problem)
 
     def add(self, host: str, token: str) -> None:
@@ -97,15 +101,18 @@ class Guesses:
 class Tokens:
     """`trust_s`: how long tokens hold without word from group 0's leader, which may have revoked them; 0: for ever."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic, trust_s: float = 0.0) -> None:
+    def __init__(
+        self, clock: Callable[[], float] = time.monotonic, trust_s: float = 0.0, wall: ClusterClock | None = None
+    ) -> None:
+        self.wall = wall or ClusterClock()
         self._clock = clock
         self._trust_s = trust_s
         self._heard_s = clock()
         self._repeats = False
         self._known: Mapping[str, AccessToken] = {}
         self._guesses = Guesses(clock)
-        self._running: defaultdict[str, dict[Timeout, float | None]] = defaultdict(dict)
-        """By token: what ends the calls that run under it, and when on the loop's clock the token does."""
+        self._running: defaultdict[str, set[Timeout]] = defaultdict(set)
+        """By token: what ends the calls that run under it."""
 
     def told(self, tokens: Iterable[AccessToken], repeats: bool = True) -> None:
         """All there are. Calls under others end. `repeats`: this is told again every few seconds, unlike by servers of
@@ -114,17 +121,38 @@ class Tokens:
         self._known = {one.token: one for one in tokens}
         self._heard_s = self._clock()
         for token, calls in self._running.items():
-            stands = self._stands(token)
-            for call, end_s in calls.items():
+            end_s = self._until(token) if self._stands(token) else get_running_loop().time()
+            for call in calls:
                 if not call.expired():  # otherwise it is ending already
-                    call.reschedule(self._until(token, end_s) if stands else get_running_loop().time())
+                    call.reschedule(end_s)
 
-    def _until(self, token: str, end_s: float | None) -> float | None:
-        """When a call under that token ends unless there is word again. None: never."""
-        if not (token and self._trust_s and self._repeats):
-            return end_s
-        trusted_s = get_running_loop().time() + max(0.0, self._heard_s + self._trust_s - self._clock())
-        return trusted_s if end_s is None else min(trusted_s, end_s)
+    def _until(self, token: str) -> float | None:
+        """When a call under that token ends unless there is word again, on the loop's clock. None: never."""
+        left_s = []
+        if token in self._known and (ends_s := self._known[token].ends_s):
+            left_s.append(ends_s - self.wall.now_s())
+        if token and self._trust_s and self._repeats:
+            left_s.append(self._heard_s + self._trust_s - self._clock())
+        return get_running_loop().time() + max(0.0, min(left_s)) if left_s else None
+
+    def why_ended(self, caller: Caller) -> Refusal:
+        """The refusal for a call that `running` has ended."""
+        if not self._stands(caller.token):
+            cause = "was revoked" if caller.token else "now needs an access token"
+            return Refusal(Reason.UNTRUSTED, f"{caller.name} {cause}", hint=_CREATE)
+        try:
+            self._check_current(self._known.get(caller.token, NOBODY))
+        except Refusal as refusal:
+            return refusal
+        # The cluster time was corrected after the end of the call had been scheduled.
+        return Refusal(Reason.NOT_READY, f"{caller.name} has to be checked again", retry_after_ms=50)
+
+    def _check_current(self, token: AccessToken) -> None:
+        """Raises `Refusal` if the token has expired, or if this server cannot know whether it is still valid."""
+        if 0 < token.ends_s <= self.wall.now_s():
+            check_settled(self.wall)
+            raise Refusal(Reason.UNTRUSTED, f"token {token.token} has expired", hint=_CREATE)
+        self.check_word()
 
     def check_word(self) -> None:
         """Raises `Refusal` if nobody has said for too long which tokens hold. Other nodes may know."""
@@ -132,8 +160,8 @@ class Tokens:
         if self._trust_s and self._repeats and silent_s >= self._trust_s:
             raise Refusal(
                 Reason.NOT_READY,
-                f"this server has not heard from group 0 for {silent_s:.0f} s, and cannot tell whether the token holds",
-                hint="other servers may know; paramserver status says who reaches whom",
+                f"this server has not heard from group 0 for {silent_s:.0f} s, and cannot check the token",
+                hint="try another server; paramserver status shows which nodes can reach each other",
                 retry_after_ms=1000,
             )
 
@@ -157,36 +185,37 @@ class Tokens:
         if kind != "pst" or found is NOBODY or not same:
             if found is not NOBODY:
                 self._guesses.add(host, token)
-            problem = "this token is not known here, or was revoked" if written else "the caller shows no token"
+            problem = "the access token is unknown or was revoked" if written else "the caller shows no token"
             raise Refusal(Reason.UNTRUSTED, problem, hint=f"set PARAMSERVER_ACCESS_TOKEN; {_CREATE}")
-        left_s = found.ends_s - time.time() if found.ends_s else None
-        if left_s is not None and left_s <= 0:
-            raise Refusal(Reason.UNTRUSTED, f"token {token} has ended", hint=_CREATE)
-        self.check_word()
+        self._check_current(found)
         name = f"token {token} ({found.role.name.lower()})"
-        return Caller(name, found.role, token, found.models, left_s)
+        return Caller(name, found.role, token, found.models)
 
     @contextlib.contextmanager
     def running(self, caller: Caller, call: Timeout) -> Iterator[None]:
         """`call` ends when the caller's token does, or is trusted no more."""
-        end_s = call.when()
-        self._running[caller.token][call] = end_s
-        call.reschedule(self._until(caller.token, end_s))
+        self._running[caller.token].add(call)
+        if call.when() is None:
+            call.reschedule(self._until(caller.token))
         try:
             yield
         finally:
             calls = self._running[caller.token]
-            del calls[call]
+            calls.remove(call)
             if not calls:
                 del self._running[caller.token]
 
 
-def ends_s(life_s: int) -> int:
-    """When a token ends that is made now; 0: never."""
-    return round(time.time()) + life_s if life_s else 0
+def check_settled(wall: ClusterClock) -> None:
+    """Raises a retryable `Refusal` while the cluster time may rest on a minority of the clocks."""
+    if not wall.settled:
+        raise Refusal(
+            Reason.NOT_READY,
+            "this server has not yet compared its clock with a majority of the nodes, which token expiry depends on",
+            retry_after_ms=200,
+        )
 
 
-def first_ended(tokens: Iterable[AccessToken]) -> AccessToken | None:
+def first_ended(tokens: Iterable[AccessToken], now_s: float) -> AccessToken | None:
     """Of those that nobody can use any more. None: there is none."""
-    now_s = time.time()
     return min((one for one in tokens if 0 < one.ends_s <= now_s), key=lambda one: one.ends_s, default=None)

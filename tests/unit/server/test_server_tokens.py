@@ -28,9 +28,9 @@ def test_guesses_are_limited_by_host_and_token() -> None:
     held.told([KNOWN])
     assert held.holder(GOOD, "a").token == KNOWN.token
     for number in range(tokens.GUESSES_MAX):
-        with pytest.raises(Refusal, match="not known here"):
+        with pytest.raises(Refusal, match="is unknown"):
             held.holder(f"Bearer pst_3f2a9c01_{number}", "a")
-    with pytest.raises(Refusal, match="a showed 10 wrong secrets for token 3f2a9c01; it may try again in 60 s") as why:
+    with pytest.raises(Refusal, match="a sent 10 wrong secrets for token 3f2a9c01; it may try again in 60 s") as why:
         held.holder(GOOD, "a")
     assert why.value.reason is Reason.UNTRUSTED
     assert held.holder(GOOD, "b").token == KNOWN.token
@@ -90,7 +90,7 @@ def test_an_admin_s_token_is_for_all_models() -> None:
     nothing: Any = None
     service = TokensService(nothing, nothing, secured=True)
     made = pb.AccessToken(token="3f2a9c01", digest=bytes(32), role=Role.ADMIN, models="run1*")
-    with pytest.raises(Refusal, match="it can make one for all"):
+    with pytest.raises(Refusal, match="it can create unlimited tokens"):
         service._made(pb.TokensRequest(create=made), first=False)
     made.role = Role.WORKER
     assert service._made(pb.TokensRequest(create=made), first=False).models == "run1*"
