@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import re
 import socket
 from collections.abc import Awaitable, Callable, Container, Mapping
-from dataclasses import dataclass, field
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import ip_address
 
@@ -38,6 +40,7 @@ LAST_S = 0.5
 LINGER_S = 2.0
 """For a client that still sends what was refused. If its connection were closed, it would not read why."""
 TEXT = "text/plain; charset=utf-8"
+JSON = "application/json"
 REASONS = {
     200: "OK",
     400: "Bad Request",
@@ -47,6 +50,7 @@ REASONS = {
     408: "Request Timeout",
     411: "Length Required",
     413: "Content Too Large",
+    499: "Client Closed Request",
     500: "Internal Server Error",
     503: "Service Unavailable",
 }
@@ -67,6 +71,8 @@ def said(status: int, line: str, **headers: str) -> Answer:
 Page = Callable[[], Awaitable[Answer]]
 Taker = Callable[[bytes], Awaitable[Answer]]
 """Answers a body that was posted."""
+client_left: ContextVar[Callable[[], bool] | None] = ContextVar("client_left", default=None)
+"""Inside a `Taker`: a function that any thread may call to learn whether the client has closed the connection."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +89,8 @@ class _Request:
     """By which name the client calls this server."""
     origin: str
     """Of the page whose script asks, as browsers say it; empty: no script."""
+    wants_json: bool
+    """The client prefers errors as JSON."""
 
 
 class HttpServer:
@@ -174,6 +182,7 @@ class HttpServer:
         task = asyncio.current_task()
         assert task is not None
         reader, writer = await asyncio.open_connection(sock=connection, limit=REQUEST_BYTES_MAX)
+        client_left.set(lambda: reader.at_eof() or writer.is_closing())
         try:
             wait_s = TIMEOUT_S
             while await self._exchange(task, reader, writer, wait_s):
@@ -209,6 +218,9 @@ class HttpServer:
             else:
                 request = parsed
                 answer, unread = await self._answer(request, reader, writer)
+                if request.wants_json and answer.status >= 400 and answer.content_type == TEXT:
+                    error = json.dumps({"error": answer.body.decode().strip()})
+                    answer = replace(answer, body=error.encode(), content_type=JSON)
         # Where nothing is posted only watchers ask, and seldom: their connections are closed at once.
         more = bool(self._takers) and request is not None and not (unread or request.last or self._ending)
         head_only = request is not None and request.method == "HEAD"
@@ -306,7 +318,18 @@ def _parsed(text: bytes) -> _Request | Answer:
     last = protocol == "HTTP/1.0" or "close" in headers.get("connection", "").lower()
     waits = headers.get("expect", "").lower() == "100-continue"
     host, origin = headers.get("host", "").lower(), headers.get("origin", "").lower()
-    return _Request(method, target.split("?", 1)[0], length, waits, last, host, origin)
+    return _Request(method, target.split("?", 1)[0], length, waits, last, host, origin, _wants_json(headers))
+
+
+def _wants_json(headers: Mapping[str, str]) -> bool:
+    """Whether Accept names JSON and does not prefer plain text, or accepts anything while the request is JSON."""
+    weights: dict[str, float] = {}
+    for one in headers.get("accept", "*/*").lower().split(","):
+        found = re.search(r";\s*q=([01](?:\.[0-9]*)?)", one)
+        weights[one.partition(";")[0].strip()] = float(found[1]) if found else 1.0
+    posts_json = headers.get("content-type", "").lower().startswith(JSON)
+    weight = weights.get(JSON, weights.get("application/*", weights.get("*/*", 0.0) if posts_json else 0.0))
+    return weight > 0 and weight >= weights.get("text/plain", 0.0)
 
 
 def _head(answer: Answer, more: bool) -> bytes:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from paramserver.cli import blas, codes, flags
@@ -20,15 +22,15 @@ if TYPE_CHECKING:
     from paramserver.serving.replica import Replica
 
 DESCRIPTION = """\
-Answer POST /predict from the newest version of some weights: those that a trainer publishes, or of a model that trains
-on the servers. A new version takes over between two requests. Prints one line `ready name=... version=... epoch=...
-address=...` when it answers; logs go to standard error."""
+Serve predictions at POST /predict from the newest version of published weights, or of a model that is training on the
+servers. Versions are switched without dropping requests. Prints `ready name=... version=... epoch=... address=...` once
+the first version is loaded; logs go to standard error."""
 EPILOG = """\
-example, with my_model.py beside it, which has `def predict(weights, inputs)`:
+example, with `def predict(weights, inputs)` in ./my_model.py:
   paramserver serve policy --module my_model:predict --servers 127.0.0.1:7101
   curl --noproxy '*' -d '[[1, 2, 3]]' http://127.0.0.1:8000/predict
 
-what `paramserver worker` trains, on images as they are in its data:
+example for a network that `paramserver worker` trains:
   paramserver serve digits --data digits --servers 127.0.0.1:7101
 """
 
@@ -42,29 +44,35 @@ def _module(text: str) -> str:
 
 FLAGS = (
     Flag(
-        "NAME", "of what is published, or of a model that is trained", flags.name_value, metavar="NAME", required=True
+        "NAME", "name of the published weights or of the model", flags.name_value, metavar="NAME", required=True
     ),
     flags.SERVERS,
     Flag(
         "--module",
-        "what answers: a function of weights and inputs, or a class that is made from weights and called with inputs",
+        "the predictor: a function of (weights, inputs), or a class constructed from weights and called with inputs",
         _module,
         metavar="MODULE:NAME",
     ),
     Flag(
         "--data",
-        "for a network that `paramserver worker` trains: its data, digits or a folder",
+        "serve a network that `paramserver worker` trains on this data: digits or a directory",
         flags.path,
         metavar="digits|DIR",
     ),
-    Flag("--classes", "with --data: classes of the data", flags.integer(2, 256), 10, "N"),
+    Flag("--classes", "number of classes, with --data", flags.integer(2, 256), 10, "N"),
     Flag("--listen", "address to bind for HTTP", flags.endpoint, "127.0.0.1:8000", "HOST:PORT"),
-    Flag("--allow-remote", "bind an address that is not loopback, where whoever reaches it gets answers"),
-    Flag("--threads", "requests that are computed at a time", flags.integer(1, 256), 1, "N"),
+    Flag("--allow-remote", "allow a non-loopback address; the port has no authentication"),
+    Flag("--threads", "number of requests to compute concurrently", flags.integer(1, 256), 1, "N"),
     Flag(
-        "--request-bytes-max", "larger requests are refused", flags.integer(1, 2**30), 8 << 20, "BYTES"
+        "--request-bytes-max", "maximum size of a request body", flags.integer(1, 2**30), 8 << 20, "BYTES"
     ),
-    Flag("--timeout", "seconds to look for servers at the start", flags.number(0.1, 86_400), 30.0, "SECONDS"),
+    Flag(
+        "--max-staleness",
+        "fail /readyz when the served version has been stale for this long, even during an outage [no limit]",
+        flags.number(5, 31 * 86_400),
+        metavar="SECONDS",
+    ),
+    Flag("--timeout", "seconds to wait for the servers to respond", flags.number(0.1, 86_400), 30.0, "SECONDS"),
 )  # fmt: skip
 
 
@@ -79,14 +87,16 @@ def run(values: flags.Values, problems: list[str]) -> int:
     host = split_address(address)
     if host is None or not (is_loopback(host[0]) or values["allow_remote"]):
         problems.append(
-            f"--listen {address} is not loopback, and whoever reaches it gets answers; --allow-remote binds it"
+            f"--listen {address} is not loopback, and the port has no authentication; add --allow-remote to bind it"
         )
     flags.raise_problems(problems, "serve")
     if values["data"] is not None:
         blas.one_thread()
 
+    import paramserver
     from paramserver.consensus.descriptors import raise_limit
     from paramserver.logs import log_to_stderr
+    from paramserver.serving.follower import Follower
     from paramserver.serving.replica import CannotUse
     from paramserver.serving.service import Service
 
@@ -100,9 +110,10 @@ def run(values: flags.Values, problems: list[str]) -> int:
             address,
             threads=values["threads"],
             request_bytes_max=values["request_bytes_max"],
+            staleness_s_max=values["max_staleness"],
         )
     except OSError as error:
-        hint = "stop what listens there, or name another one"
+        hint = "stop the process that uses this address, or choose another with --listen"
         raise CommandError(f"cannot bind {address}: {error.strerror or error}", hint, code=codes.USAGE) from None
 
     def ready(replica: Replica) -> None:
@@ -111,12 +122,23 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
     with connected(values) as client:
         say_if_missing(client, values["NAME"])
+        connect = partial(paramserver.connect, values["servers"], timeout=values["timeout"])
+        tls_problem = partial(_tls_problem, values["servers"])
+        follow = partial(Follower, values["NAME"], client=client, connect=connect, tls_problem=tls_problem)
         try:
-            asyncio.run(service.run(client, ready))
+            asyncio.run(service.run(follow, ready))
         except CannotUse as error:
-            hint = "the log says where it failed; is this the right name, and the right module or data?"
+            hint = "see the traceback in the log, and check the name and --module or --data"
             raise CommandError(escape(error, SENTENCE_MAX), hint) from None
     return codes.OK
+
+
+def _tls_problem(servers: Sequence[str]) -> str:
+    """Why TLS fails with the servers; empty unless it fails with all of them."""
+    from paramserver.wire import tls, tls_problems
+
+    problems = [tls_problems.explain(address, tls.certificates(tls.from_environment())) for address in servers]
+    return problems[0] if all(problems) else ""
 
 
 def _maker(values: flags.Values) -> Maker:

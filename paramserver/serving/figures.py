@@ -27,20 +27,26 @@ class Figures:
         ProcessCollector(registry=self._registry)
         start = "paramserver_serving_"
         self._requests = Counter(
-            f"{start}requests", "Answers of /predict.", (*LABELS, "status"), registry=self._registry
+            f"{start}requests", "Responses of /predict.", (*LABELS, "status"), registry=self._registry
         )
         self._duration = Histogram(
             f"{start}request_duration_seconds",
-            "From a whole request until its answer is made.",
+            "Time from receiving a complete request until its response is ready.",
             LABELS,
             buckets=BOUNDS_S,
             registry=self._registry,
         ).labels(name)
-        self._version = Gauge(f"{start}version", "The version that answers.", LABELS, registry=self._registry)
-        self._epoch = Gauge(f"{start}epoch", "Its epoch.", LABELS, registry=self._registry)
+        self._version = Gauge(f"{start}version", "The version being served.", LABELS, registry=self._registry)
+        self._epoch = Gauge(f"{start}epoch", "The epoch being served.", LABELS, registry=self._registry)
         self._lag = Gauge(
             f"{start}lag_versions",
-            "Versions between that and the newest; NaN while the servers do not say.",
+            "Versions between the served one and the newest; NaN while the servers do not respond.",
+            LABELS,
+            registry=self._registry,
+        )
+        self._staleness = Gauge(
+            f"{start}staleness_seconds",
+            "Time since the served version was last known to be the newest.",
             LABELS,
             registry=self._registry,
         )
@@ -50,10 +56,11 @@ class Figures:
         self._requests.labels(self._name, str(status)).inc()
         self._duration.observe(seconds)
 
-    def text(self, replica: Replica | None, lag: float) -> bytes:
+    def text(self, replica: Replica | None, lag: float, staleness_s: float) -> bytes:
         from prometheus_client import generate_latest
 
         self._version.labels(self._name).set(math.nan if replica is None else replica.version)
         self._epoch.labels(self._name).set(math.nan if replica is None else replica.epoch)
         self._lag.labels(self._name).set(lag)
+        self._staleness.labels(self._name).set(staleness_s)
         return bytes(generate_latest(self._registry))

@@ -23,17 +23,31 @@ import importlib
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.wire.listing import listed
 from paramserver.worker.publish.subscriber import Weights
 
 Predict: TypeAlias = Callable[[Any], Any]
 """What was posted, read as JSON -> what is answered, which has to fit into JSON; arrays do. Raises ValueError,
 TypeError or LookupError for what cannot be answered."""
 Maker: TypeAlias = Callable[[Weights], Predict]
+
+
+class MissingTensor(KeyError):
+    """The predictor asked for a tensor that the version does not have. Unlike a `KeyError` about the inputs, this is
+    not the client's fault."""
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+class _Arrays(dict[str, npt.NDArray[Any]]):
+    def __missing__(self, name: str) -> NoReturn:
+        raise MissingTensor(f"the weights have no tensor {name!r}; they have {listed(map(repr, self), ', ')}")
 
 
 class NoPredictor(Exception):
@@ -50,13 +64,14 @@ def from_module(text: str) -> Maker:
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise NoPredictor(f"module {module!r} needs {error.name!r}, which is not installed") from None
-        raise NoPredictor(f"there is no module {module!r}, neither in this folder nor installed") from None
+        raise NoPredictor(f"there is no module {module!r} in the current directory or on the Python path") from None
     except (Exception, SystemExit) as error:  # a script may end its process
         raise NoPredictor(f"module {module!r} cannot be imported: {type(error).__name__}: {error}") from error
     predictor = getattr(found, name, None)
     if not callable(predictor):
-        what = "has no" if predictor is None else "cannot call its"
-        raise NoPredictor(f"module {module!r} {what} {name!r}")
+        if predictor is None:
+            raise NoPredictor(f"module {module!r} has no {name!r}")
+        raise NoPredictor(f"{name!r} in module {module!r} is neither a function nor a class")
     if isinstance(predictor, type):
         return predictor
     return lambda weights: partial(predictor, arrays(weights))
@@ -64,7 +79,7 @@ def from_module(text: str) -> Maker:
 
 def arrays(weights: Weights) -> Mapping[str, npt.NDArray[Any]]:
     """By name, converted once for all requests, and read-only: all requests of a version share them."""
-    found = {}
+    found = _Arrays()
     for name, array in weights.items():
         found[name] = np.asarray(array).view()
         found[name].flags.writeable = False

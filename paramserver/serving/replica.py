@@ -1,89 +1,137 @@
-"""The newest weights, held ready by a thread of their own.
+"""Decides which version of the weights answers requests.
 
-Invariants: a request is answered from one version, that of the replica it found; a version takes over when all of it is
-ready; while the servers are away, or a version cannot be used, the one before goes on. Must not know: HTTP.
+A version with the same tensor names, shapes and dtypes as the working one replaces it at once. Any other version is a
+candidate until it has answered a request; a request that it fails is answered by the working version. Invariants: each
+response comes from one version; a version that the predictor cannot load never replaces one that works. Must not know:
+HTTP, where weights come from.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from paramserver.serving.predictors import Maker, Predict
-from paramserver.worker.client import Client
-from paramserver.worker.errors import Closed, ParameterServerError
-from paramserver.worker.publish.subscriber import Subscriber, Weights
+from paramserver.worker.publish.subscriber import Weights
 
 log = logging.getLogger(__name__)
-
-AGAIN_S = 1.0
-"""After the servers refused to tell of newer versions."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
+    """A predictor for one version."""
+
     version: int
     epoch: int
     predict: Predict
+    tensors: object = field(default=None, repr=False)
+    """Equal for versions with the same tensor names, shapes and dtypes."""
 
 
 class CannotUse(Exception):
-    """What answers requests could not be made from the first version."""
+    """The predictor could not be created from the first version."""
 
 
-class Newest:
-    def __init__(self, client: Client, name: str, make: Maker, told: Callable[[Replica | CannotUse], None]) -> None:
-        """`told`: called on another thread with each replica that takes over, or with what kept the first from it."""
-        self.replica: Replica | None = None
+class PredictorFailed(Exception):
+    """The predictor of `replica` raised `error`."""
+
+    def __init__(self, replica: Replica, error: BaseException) -> None:
+        super().__init__(error)
+        self.replica = replica
+        self.error = error
+
+
+class Replicas:
+    """One thread calls `take`, and any number of threads call `predict`."""
+
+    def __init__(self, name: str, make: Maker, first: Callable[[Replica | CannotUse], None]) -> None:
+        """`first` receives the first replica, or the reason why it could not be created."""
+        self.problem = ""
+        """Why the newest version is not being served; empty if it is."""
+        self.pulled = 0
+        """The number of the newest version that was received."""
         self._name = name
         self._make = make
-        self._told = told
-        self._subscriber = Subscriber(client, name)
-        self._pulled = 0
-        """The version that was read last."""
-        self._ended = threading.Event()
-
-    def start(self) -> None:
-        threading.Thread(target=self._follow, name="newest weights", daemon=True).start()
-
-    def end(self) -> None:
-        self._ended.set()
+        self._first = first
+        self._lock = threading.Lock()
+        self._working: Replica | None = None
+        self._candidate: Replica | None = None
+        self._taken: tuple[int, int, str] | None = None
+        self._loading = False
 
     @property
-    def lag(self) -> float:
-        """How many versions lie between the one that answers and the newest; NaN if the servers do not say."""
-        try:
-            behind = self._subscriber.lag
-        except ParameterServerError:
-            return math.nan
-        replica = self.replica
-        if replica is None or replica.version == self._pulled:
-            return behind
-        return behind + max(1, self._pulled - replica.version)
+    def serving(self) -> Replica | None:
+        """The replica that is expected to answer the next request."""
+        with self._lock:
+            return self._working if self._candidate is None or self.problem else self._candidate
 
-    def _follow(self) -> None:
-        while not self._ended.is_set():
-            try:
-                for weights in self._subscriber.follow():
-                    self._take(weights)
-            except ParameterServerError as error:
-                if self._ended.is_set() or isinstance(error, Closed):
-                    return
-                log.warning("no newer versions of %s for now: %s", self._name, error)
-                self._ended.wait(AGAIN_S)
+    @property
+    def current(self) -> bool:
+        """Whether the newest version that was received is being served."""
+        return self._working is not None and not self._loading and not self.problem
 
-    def _take(self, weights: Weights) -> None:
-        self._pulled = weights.version
-        try:
-            predict = self._make(weights)
-        except (Exception, SystemExit) as error:  # nobody would follow any more
-            log.exception("version %d of %s cannot be used", weights.version, self._name)
-            if self.replica is None:
-                cause = f"version {weights.version} of {self._name!r} cannot be used: {type(error).__name__}: {error}"
-                self._told(CannotUse(cause))
+    def take(self, weights: Weights) -> None:
+        """Load a version. The same version may arrive again after a reconnection."""
+        if self._taken == (weights.epoch, weights.version, weights.digest):
             return
-        self.replica = Replica(weights.version, weights.epoch, predict)
-        self._told(self.replica)
+        self._taken = (weights.epoch, weights.version, weights.digest)
+        with self._lock:
+            self._loading, self._candidate, self.pulled = True, None, weights.version
+        try:
+            replica = Replica(weights.version, weights.epoch, self._make(weights), _tensors(weights))
+        except (Exception, SystemExit) as error:  # the thread has to survive both
+            self._report(weights.version, error)
+            if self._working is None:
+                self._first(CannotUse(self.problem))
+            return
+        finally:
+            self._loading = False
+        with self._lock:
+            before, self.problem = self._working, ""
+            if before is None or before.tensors == replica.tensors:
+                self._working = replica
+            else:
+                self._candidate = replica
+        if before is None:
+            self._first(replica)
+
+    def predict(self, parse: Callable[[], Any]) -> tuple[Replica, Any]:
+        """Return the replica that answered and its predictions. `parse` returns the inputs, and is called once per
+        attempt because a predictor may modify them. Raises PredictorFailed, and whatever `parse` raises."""
+        with self._lock:
+            working, candidate = self._working, self._candidate
+        assert working is not None
+        if candidate is None:
+            return working, _attempt(working, parse())
+        try:
+            predictions = _attempt(candidate, parse())
+        except PredictorFailed as failed:
+            predictions = _attempt(working, parse())  # if this fails too, the request says nothing about the candidate
+            with self._lock:
+                if self._candidate is candidate and not self.problem:
+                    self._report(candidate.version, failed.error)
+            return working, predictions
+        with self._lock:
+            if self._candidate is candidate:
+                self._working, self._candidate, self.problem = candidate, None, ""
+        return candidate, predictions
+
+    def _report(self, version: int, error: BaseException) -> None:
+        self.problem = f"version {version} of {self._name!r} cannot be used: {type(error).__name__}: {error}"
+        kept = "" if self._working is None else f"; still serving version {self._working.version}"
+        log.error("%s%s", self.problem, kept, exc_info=error)
+
+
+def _attempt(replica: Replica, inputs: Any) -> Any:
+    try:
+        return replica.predict(inputs)
+    except (Exception, SystemExit) as error:  # SystemExit would make asyncio end the process
+        raise PredictorFailed(replica, error) from error
+
+
+def _tensors(weights: Weights) -> object:
+    """Names, dtypes and shapes, read without converting any tensor."""
+    return [(name, dtype, shape) for name, (dtype, shape, _) in weights._contents.tensors.items()]

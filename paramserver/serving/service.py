@@ -1,8 +1,8 @@
 """A process that answers `POST /predict` from the newest version of some weights.
 
-Owns its paths, and the order of starting and ending. Invariants: a request that was taken is answered, also when the
-process is asked to end; whatever is wrong with a request is said in a line of text, with a status of 4xx. Must not
-know: how weights are read, what answers.
+Owns its paths, and the order of starting and ending. Invariants: an accepted request is answered, also during shutdown,
+unless its client left while it was queued; a status of 4xx means that the request is at fault. Must not know: how
+weights are read, what answers.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, NoReturn
 
-from paramserver.http import Answer, HttpServer, said
+from paramserver.http import Answer, HttpServer, client_left, said
 from paramserver.serving.figures import CONTENT_TYPE, Figures
-from paramserver.serving.predictors import Maker
-from paramserver.serving.replica import CannotUse, Newest, Replica
+from paramserver.serving.follower import Follower
+from paramserver.serving.predictors import Maker, MissingTensor
+from paramserver.serving.replica import CannotUse, PredictorFailed, Replica, Replicas
 from paramserver.text import escape
-from paramserver.worker.client import Client
 
 log = logging.getLogger(__name__)
 
@@ -32,17 +33,33 @@ FIRST_S = 5.0
 """How long a request waits for the first version."""
 LAG_S = 2.0
 """How long a scrape waits for the servers to say which version is the newest."""
+GRACE_S = 5.0
+"""How stale the version may become while the servers reject this process, before /readyz fails."""
 SENTENCE_MAX = 1000
 OF_INPUTS = (ValueError, TypeError, LookupError)
 """What a predictor raises for inputs of another shape or type than it expects. All else is a defect of its own."""
 
 
 class Service:
-    def __init__(self, name: str, make: Maker, address: str, *, threads: int, request_bytes_max: int) -> None:
-        """Binds the address. Raises OSError."""
+    def __init__(
+        self,
+        name: str,
+        make: Maker,
+        address: str,
+        *,
+        threads: int,
+        request_bytes_max: int,
+        staleness_s_max: float | None = None,
+    ) -> None:
+        """Binds the address. Raises OSError. `staleness_s_max`: /readyz fails above it, whatever the cause."""
         self._name = name
         self._make = make
-        self._newest: Newest | None = None
+        self._staleness_s_max = staleness_s_max or math.inf
+        self._replicas: Replicas | None = None
+        self._follower: Follower | None = None
+        self._threads = threads
+        self._pending = 0
+        """Requests that are being computed or are queued."""
         self._there = asyncio.Event()
         """There is a version."""
         self._figures = Figures(name)
@@ -58,8 +75,9 @@ class Service:
         )
         self._server.bind(address)
 
-    async def run(self, client: Client, ready: Callable[[Replica], None]) -> None:
-        """Serve until SIGTERM or SIGINT. `ready` is called once, with the first replica. Raises CannotUse."""
+    async def run(self, follow: Callable[[Replicas], Follower], ready: Callable[[Replica], None]) -> None:
+        """Serve until SIGTERM or SIGINT. `follow` creates the source of versions. `ready` is called once, with the
+        first replica. Raises CannotUse."""
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -78,9 +96,10 @@ class Service:
         def tell(news: Replica | CannotUse) -> None:
             loop.call_soon_threadsafe(told, news)
 
-        self._newest = Newest(client, self._name, self._make, tell)
+        self._replicas = Replicas(self._name, self._make, tell)
+        self._follower = follow(self._replicas)
         await self._server.start()
-        self._newest.start()
+        self._follower.start()
         stopping = asyncio.create_task(stop.wait())
         try:
             either: tuple[asyncio.Future[Any], ...] = (first, stopping)
@@ -88,18 +107,18 @@ class Service:
             if first.done():
                 ready(first.result())
                 await stopping
-            log.info("ending: no new connections, and the requests that run are answered")
+            log.info("shutting down: accepting no new connections, and finishing the requests in progress")
             await self._server.finish()
         finally:
             stopping.cancel()
-            self._newest.end()
+            self._follower.end()
             self._server.close()
             self._predicting.shutdown(wait=False, cancel_futures=True)
             self._asking.shutdown(wait=False, cancel_futures=True)
 
     @property
     def _replica(self) -> Replica | None:
-        return self._newest.replica if self._newest is not None else None
+        return self._replicas.serving if self._replicas is not None else None
 
     # --- paths
 
@@ -107,59 +126,74 @@ class Service:
         return said(200, "alive")
 
     async def _ready(self) -> Answer:
-        replica = self._replica
-        if replica is None:
-            return said(503, f"no version of {self._name!r} is here yet")
-        return said(200, f"ready: version {replica.version}, epoch {replica.epoch}")
+        if self._replicas is None or self._follower is None or (replica := self._replica) is None:
+            return said(503, f"no version of {self._name!r} has been loaded yet")
+        served, staleness_s = f"version {replica.version}, epoch {replica.epoch}", self._follower.staleness_s
+        problem = self._follower.problem
+        if staleness_s > self._staleness_s_max or (problem and staleness_s > GRACE_S):
+            cause = problem or self._replicas.problem or "the servers are unreachable or slow"
+            return said(503, f"stale for {staleness_s:.0f} s: {served}: {escape(cause, SENTENCE_MAX)}")
+        return said(200, f"ready: {served}")
 
     async def _series(self) -> Answer:
-        assert self._newest is not None
-        newest = self._newest
+        assert self._follower is not None
+        follower = self._follower
         if self._lag is None or self._lag.done():
-            self._lag = asyncio.get_running_loop().run_in_executor(self._asking, lambda: newest.lag)
+            self._lag = asyncio.get_running_loop().run_in_executor(self._asking, lambda: follower.lag)
         done, _ = await asyncio.wait([self._lag], timeout=LAG_S)
         lag = self._lag.result() if done else math.nan
-        return Answer(self._figures.text(newest.replica, lag), content_type=CONTENT_TYPE)
+        return Answer(self._figures.text(self._replica, lag, follower.staleness_s), content_type=CONTENT_TYPE)
 
     async def _predict(self, body: bytes) -> Answer:
         if not self._there.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._there.wait(), FIRST_S)
         begun = time.monotonic()
-        answer = await asyncio.get_running_loop().run_in_executor(self._predicting, self._answer, body)
+        # A client that only closes its sending side looks like one that has left, so only queued requests are dropped.
+        left = client_left.get() if self._pending >= self._threads else None
+        self._pending += 1
+        try:
+            answer = await asyncio.get_running_loop().run_in_executor(self._predicting, self._answer, body, left)
+        finally:
+            self._pending -= 1
         self._figures.answered(answer.status, time.monotonic() - begun)
         return answer
 
-    def _answer(self, body: bytes) -> Answer:
-        replica = self._replica
-        if replica is None:
-            return said(503, f"no version of {self._name!r} is here yet", **{"Retry-After": "1"})
+    def _answer(self, body: bytes, left: Callable[[], bool] | None) -> Answer:
+        if left is not None and left():
+            return said(499, "the request was dropped, because the client closed the connection while it was queued")
+        if self._replicas is None or self._replica is None:
+            return said(503, f"no version of {self._name!r} has been loaded yet", **{"Retry-After": "1"})
         try:
-            inputs = json.loads(body, parse_constant=_no_constant)
+            replica, predictions = self._replicas.predict(partial(json.loads, body, parse_constant=_no_constant))
+        except PredictorFailed as failed:
+            return _failure(failed.replica, failed.error)
         except (ValueError, RecursionError) as error:
             return said(400, f"expected JSON: {escape(error, SENTENCE_MAX)}")
-        try:
-            predictions = replica.predict(inputs)
-        except OF_INPUTS as error:
-            kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
-            return said(400, escape(f"{kind}{error}", SENTENCE_MAX) or "the predictor takes no such input")
-        except (Exception, SystemExit) as error:  # asyncio would end the whole process
-            log.exception("version %d cannot answer a request", replica.version)
-            return said(500, f"the predictor failed with {type(error).__name__}; the log says more")
         answer = {"version": replica.version, "epoch": replica.epoch, "predictions": predictions}
         try:
             text = json.dumps(answer, default=_plain, allow_nan=False)
         except (TypeError, ValueError, RecursionError) as error:
-            return said(500, f"the prediction does not fit into JSON: {escape(error, SENTENCE_MAX)}")
+            cause = f"the prediction cannot be encoded as JSON: {escape(error, SENTENCE_MAX)}"
+            log.error("version %d: %s", replica.version, cause)
+            return said(500, cause)
         return Answer(text.encode(), content_type="application/json")
 
 
+def _failure(replica: Replica, error: BaseException) -> Answer:
+    if isinstance(error, OF_INPUTS) and not isinstance(error, MissingTensor):
+        kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
+        return said(400, escape(f"{kind}{error}", SENTENCE_MAX) or "the predictor rejected the input")
+    log.error("the predictor failed with version %d", replica.version, exc_info=error)
+    return said(500, f"the predictor failed with {type(error).__name__}; see the server's log")
+
+
 def _no_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is none of its numbers")
+    raise ValueError(f"{name} is not a valid JSON number")
 
 
 def _plain(value: Any) -> Any:
     """Arrays and their scalars, of NumPy and whoever else has `tolist`."""
     if not hasattr(value, "tolist"):
-        raise TypeError(f"{type(value).__name__} is none of its types")
+        raise TypeError(f"{type(value).__name__} is not a JSON type")
     return value.tolist()

@@ -6,6 +6,8 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import os
+import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -166,7 +168,7 @@ def test_a_function_answers_while_servers_are_away_and_says_what_is_wrong(
             ("[" * 99, 400, "expected JSON"),
             ("0" * 101, 413, "at most 100"),
             ('["a", "b"]', 400, "TypeError"),
-            ("[1e400, 1]", 500, "does not fit into JSON"),
+            ("[1e400, 1]", 500, "cannot be encoded as JSON"),
         ):
             found, text = posted(port, body)
             assert (found, cause in text) == (status, True), text
@@ -212,3 +214,23 @@ def test_the_bundled_networks_answer(cluster: Cluster, client: paramserver.Clien
         other = serve(cluster, tmp_path, ports.numbers[0], "net", "--data", "digits")
         assert other.wait(60) == codes.CHECK_FAILED
         assert "these are no weights of a bundled network for 10 classes and 8 x 8 pixels" in other.last_words()
+
+
+@pytest.mark.timeout(120)
+def test_the_example_in_the_guide(cluster: Cluster, tmp_path: Path) -> None:
+    """As it is printed there, except for the addresses."""
+    page = Path(__file__).parents[2] / "docs" / "guide" / "serving.md"
+    module, commands, expected = re.findall(r"```[a-z]*\n(.*?)```", page.read_text(), re.DOTALL)[:3]
+    (tmp_path / "my_model.py").write_text(module)
+    for name, words in (("paramserver", "-m paramserver"), ("python", "")):
+        (tmp_path / name).write_text(f'#!/bin/sh\nexec "{sys.executable}" {words} "$@"\n')
+        (tmp_path / name).chmod(0o755)
+    with ReservedPorts(1) as ports:
+        address = f"127.0.0.1:{ports.numbers[0]}"
+        commands = re.sub(r"(?<=PARAMSERVER_SERVERS=)\S+", cluster.endpoints, commands).replace("linear", "guide")
+        commands = commands.replace("127.0.0.1:8000", address).replace(" &\n", f" --listen {address} &\n")
+        script = f"set -e\ncd '{tmp_path}'\ntrap 'kill $(jobs -p); wait' EXIT\n{commands}echo"
+        found = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHONPATH": str(page.parents[2])}
+        shell = cluster.start_child("guide", ["/bin/bash", "-c", script], found)
+        assert shell.wait(100) == 0, shell.last_words()
+    assert expected.strip() in shell.output()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -164,3 +165,28 @@ def test_without_file_descriptors_it_says_so_once_and_goes_on(
 
     run(work)
     assert caplog.messages == ["cannot take a connection for HTTP: [Errno 24] Too many open files"]
+
+
+@pytest.mark.parametrize(
+    ("headers", "as_json"),
+    [
+        (b"", False),
+        (b"Accept: */*\r\n", False),
+        (b"Accept: application/json\r\n", True),
+        (b"Accept: application/json, text/plain, */*\r\n", True),
+        (b"Accept: text/plain, application/json; q=0.5\r\n", False),
+        (b"Accept: */*\r\nContent-Type: application/json; charset=utf-8\r\n", True),
+        (b"Accept: application/json;q=0, */*\r\nContent-Type: application/json\r\n", False),
+    ],
+)
+def test_errors_are_json_for_clients_that_accept_it(headers: bytes, as_json: bool) -> None:
+    async def work() -> None:
+        async with serving() as (_, port):
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(POST + headers + b"Content-Length: 1001\r\n\r\n")
+            status, head, text = await answer(reader)
+            assert (status, "Content-Type: application/json" in head) == (413, as_json)
+            assert "1001 bytes" in (json.loads(text)["error"] if as_json else text)
+            writer.close()
+
+    run(work)

@@ -1,0 +1,155 @@
+"""Follows the versions of one name on background threads, and knows how stale the served version is.
+
+One thread receives versions. Another checks that the connection still works, and replaces it if a new one does: after
+a restore, the servers at the same addresses are a different cluster. Invariant: staleness is reset only by receiving a
+version or by a response from the servers. Must not know: HTTP, predictors.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+
+from paramserver.serving.replica import Replicas
+from paramserver.worker.client import Client
+from paramserver.worker.errors import DeadlineExceeded, NotFound, ParameterServerError, Unavailable
+from paramserver.worker.publish.subscriber import Subscriber
+
+log = logging.getLogger(__name__)
+
+CHECK_S = 2.0
+"""The interval between checks of the connection, and between attempts after an error."""
+
+
+class Follower:
+    def __init__(
+        self,
+        name: str,
+        replicas: Replicas,
+        client: Client,
+        connect: Callable[[], Client],
+        tls_problem: Callable[[], str],
+    ) -> None:
+        """`connect` opens another client. `tls_problem` returns why TLS fails with every server, or an empty string."""
+        self._name = name
+        self._replicas = replicas
+        self._client = client
+        self._subscriber = Subscriber(client, name)
+        self._connect = connect
+        self._tls_problem = tls_problem
+        self._fresh_s = time.monotonic()
+        self._rejected = ""
+        self._pull_failed = ""
+        self._logged = ""
+        self._ended = threading.Event()
+        self._receiver = self._new_receiver()
+
+    def start(self) -> None:
+        self._receiver.start()
+        threading.Thread(target=self._watch, name="connection check", daemon=True).start()
+
+    def end(self) -> None:
+        self._ended.set()
+        self._client.close()
+
+    @property
+    def staleness_s(self) -> float:
+        """Seconds since the served version was last known to be the newest."""
+        return time.monotonic() - self._fresh_s
+
+    @property
+    def problem(self) -> str:
+        """Why no versions can arrive although the servers are running. Empty during an outage."""
+        return self._rejected or self._pull_failed
+
+    @property
+    def lag(self) -> float:
+        """The number of versions between the served one and the newest; NaN if the servers do not respond."""
+        try:
+            behind = self._subscriber.lag
+        except ParameterServerError:
+            return math.nan
+        serving = self._replicas.serving
+        if serving is None or self._replicas.current:
+            return behind
+        return behind + max(1, self._replicas.pulled - serving.version)
+
+    # --- receiving versions
+
+    def _new_receiver(self) -> threading.Thread:
+        return threading.Thread(target=self._receive, args=(self._subscriber,), name="newest weights", daemon=True)
+
+    def _receive(self, subscriber: Subscriber) -> None:
+        while True:
+            try:
+                for weights in subscriber.follow():
+                    self._replicas.take(weights)
+                    del weights  # a rejected version must not stay in memory
+                    self._caught_up()
+            except Exception as error:  # also MemoryError: the next version may fit
+                if self._ended.is_set() or subscriber is not self._subscriber:
+                    return
+                failed = f"{type(error).__name__}: {error}"
+                if not self._pull_failed:
+                    log.warning("cannot pull %r, retrying: %s", self._name, failed)
+                self._pull_failed = failed
+                self._ended.wait(CHECK_S)
+
+    def _caught_up(self) -> None:
+        self._rejected = self._pull_failed = ""
+        if self._replicas.current:
+            self._fresh_s = time.monotonic()
+
+    # --- checking the connection
+
+    def _watch(self) -> None:
+        while not self._ended.wait(CHECK_S):
+            if self.staleness_s < CHECK_S and self._replicas.current and not self._logged:
+                continue  # a version has just arrived
+            error = self._check()
+            if error is not None and self._replicas.serving is not None and not self._ended.is_set():
+                if self._logged != type(error).__name__:
+                    log.warning("cannot follow %r, so the served version may be stale: %s", self._name, error)
+                self._logged = type(error).__name__
+            elif self._logged:
+                log.info("following %r again", self._name)
+                self._logged = ""
+
+    def _check(self) -> ParameterServerError | None:
+        """Ask the servers for the newest version. Returns the error if that failed."""
+        try:
+            behind = self._subscriber.lag
+        except NotFound as error:
+            self._rejected = error.cause
+            return error
+        except ParameterServerError as error:
+            outage = isinstance(error, Unavailable | DeadlineExceeded)
+            self._rejected = self._tls_problem() if outage else str(error)
+            self._reconnect()
+            return error
+        self._rejected = ""
+        if not behind:
+            self._caught_up()
+        return None
+
+    def _reconnect(self) -> None:
+        """Switch to a new client if the servers respond to it."""
+        if self._ended.is_set():
+            return
+        with contextlib.suppress(ParameterServerError), contextlib.ExitStack() as unused:
+            client = unused.enter_context(self._connect())
+            with contextlib.suppress(NotFound):  # it may not be restored yet
+                client.describe(self._name)
+            if self._ended.is_set():
+                return
+            unused.pop_all()
+            log.warning("reconnected to cluster %s; serving the newest version of %r there", client.cluster, self._name)
+            before, self._client, self._subscriber = self._client, client, Subscriber(client, self._name)
+            before.close()
+            self._receiver.join()
+            self._receiver = self._new_receiver()
+            self._receiver.start()
