@@ -1,7 +1,7 @@
 """Follows the versions of one name on background threads, and knows how stale the served version is.
 
-One thread receives versions. Another checks that the connection still works, and replaces it if a new one does: after
-a restore, the servers at the same addresses are a different cluster. Invariant: staleness is reset only by receiving a
+One thread receives versions. Another checks that the client still works, and replaces it after a restore, when the
+servers at the same addresses are a different cluster. Invariant: staleness is reset only by receiving a
 version or by a response from the servers. Must not know: HTTP, predictors.
 """
 
@@ -115,7 +115,7 @@ class Follower:
                 if self._logged != type(error).__name__:
                     log.warning("cannot follow %r, so the served version may be stale: %s", self._name, error)
                 self._logged = type(error).__name__
-            elif self._logged:
+            elif error is None and self._logged:
                 log.info("following %r again", self._name)
                 self._logged = ""
 
@@ -137,14 +137,12 @@ class Follower:
         return None
 
     def _reconnect(self) -> None:
-        """Switch to a new client if the servers respond to it."""
+        """Switch to a new client if it finds a different cluster. A client reconnects to its own cluster itself."""
         if self._ended.is_set():
             return
         with contextlib.suppress(ParameterServerError), contextlib.ExitStack() as unused:
             client = unused.enter_context(self._connect())
-            with contextlib.suppress(NotFound):  # it may not be restored yet
-                client.describe(self._name)
-            if self._ended.is_set():
+            if self._ended.is_set() or client._cluster.metadata() == self._client._cluster.metadata():
                 return
             unused.pop_all()
             log.warning("reconnected to cluster %s; serving the newest version of %r there", client.cluster, self._name)
