@@ -83,7 +83,7 @@ def connect(
             others. If None, the client reads `PARAMSERVER_SERVERS`, and `PARAMSERVER_SESSION` for `session_file`.
             `paramserver launch` sets both.
         name: The client's name in status output and errors. The default is the host name and process ID.
-        timeout: Seconds, up to one day. It applies to this call and is the default for all calls on the client.
+        timeout: Seconds, for this call and as the default of later calls. The default is 30, and the maximum one day.
         session_file: A file that stores the session, so that a restarted program regains its rank immediately. Pass a
             path, or a function that maps the hexadecimal cluster ID to a path. If the cluster was recreated, a path
             raises an error and a function starts a new session. If None, the session ends with the process.

@@ -127,7 +127,7 @@ class ModelAdmin:
             path: A file name that ends in `.safetensors` or `.npz`. The file is replaced atomically.
             step: The version to save, which must not be in the past. The default is the current one. If training passes
                 it while the servers agree, a later version is saved.
-            timeout: Seconds until the file must be written.
+            timeout: Seconds until the file must be written. The default is 600.
             progress: Called on another thread with the bytes received and the total, first with 0 when the servers have
                 pinned the version. Updates are skipped while it runs. If it raises, the save ends.
             weights_only: Write only weights and buffers, with tied tensors under all their names, for
@@ -224,7 +224,7 @@ class ModelAdmin:
         Args:
             path: A file name that ends in `.safetensors` or `.npz`. The file is verified before anything is sent.
             name: The model to load into. The default is the name in the file.
-            timeout: Seconds until the load must be complete.
+            timeout: Seconds until the load must be complete. The default is 600.
             progress: As in `save`.
 
         Returns:

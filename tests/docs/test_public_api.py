@@ -51,3 +51,11 @@ def test_calls_with_arrays_say_their_shapes() -> None:
 def test_timeouts_say_their_unit() -> None:
     blocking = [one for one in CALLS if "timeout" in one.shown and ".aio." not in one.name]
     assert [one.name for one in blocking if not re.search("second|as of|as in|future", one.doc, re.IGNORECASE)] == []
+
+
+def test_every_public_name_is_in_the_reference() -> None:
+    pages = "".join(page.read_text() for page in (api.ROOT / "docs/reference").glob("*.md"))
+    listed = set(re.findall(r"^::: (\S+)$", pages, re.MULTILINE))
+    modules = {entry.name for entry in ENTRIES if entry.shown == entry.name}
+    missing = [entry.name for entry in ENTRIES if not {entry.name, entry.name.rpartition(".")[0]} & listed]
+    assert set(missing) <= modules, "add them to a page in docs/reference/"
