@@ -14,8 +14,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
+import paramserver
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster
 from tests.process.small import SMALL
@@ -57,6 +59,28 @@ def test_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
             text=True,
         )
         assert ran.returncode == 0, ran.stderr
+
+
+@pytest.mark.parametrize(("page", "steps"), [("cupy.md", 5), ("learning-rate.md", 1), ("partial-gradients.md", 2)])
+@pytest.mark.filterwarnings("ignore:computing with NumPy")
+def test_fragments_run(page: str, steps: int, cluster: Cluster) -> None:
+    """These blocks use names that the reader provides."""
+    ones = {"w": np.ones((4, 2), np.float32), "b": np.ones(2, np.float32)}
+    with paramserver.connect(cluster.endpoints) as client:
+        names: dict[str, Any] = {
+            "paramserver": paramserver,
+            "client": client,
+            "model": client.model(page, ones, optimizer=paramserver.sgd(0.1), rank=0, initial=ones),
+            "initial": ones,
+            "gradients": ones,
+            "micro_batches": [0, 1],
+            "gradient_of": lambda _batch: ones,
+            "backward_pass": lambda *_weights: ones.items(),
+        }
+        for block in blocks(f"docs/guide/{page}"):
+            exec(block.replace("steps(500)", "steps(5)"), names)
+        assert names["model"].step == steps
+        assert (names["weights"]["b"] < 1).all()
 
 
 @pytest.mark.parametrize("name", ["accumulate", "asyncio", "cupy", "numpy"])
