@@ -22,7 +22,7 @@ from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED, IdentityMi
 from paramserver.consensus.transport.grpc.arguments import server_options
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.logs import log_to_stderr
-from paramserver.server import file_limit
+from paramserver.server import file_limit, listening
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import CannotUse, Disk, filesystem_for
 from paramserver.server.fault_injection.control import Injection
@@ -63,6 +63,11 @@ def run(config: NodeConfig) -> int:
         # Under TLS gRPC says only at its usual verbosity why it ended a handshake (`security.handshakes`).
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     log_to_stderr()
+    try:
+        config = listening.reachable(config)
+    except CannotStart as error:
+        _say([str(error)])
+        return EXIT_CONFIGURATION
     if config.open_to_all:
         log.warning(
             "whoever reaches %s can read and change everything: make certificates (paramserver certs create) and start "
