@@ -24,6 +24,11 @@ OF_PATHS = (
     errno.EDQUOT, errno.EFBIG, errno.EEXIST, errno.ENXIO, errno.ESTALE,
 )  # fmt: skip
 """Errors of the system that are due to a path that the user named, and not to a defect."""
+LINUX_ONLY = (
+    "server", "demo", "launch", "chaos run", "chaos soak", "sim run", "sim replay", "wal verify", "wal dump",
+    "wal accept-loss", "snapshot verify",
+)  # fmt: skip
+"""Commands that use the server's storage code or Linux process supervision."""
 PROBLEMS_MAX = 10
 """So many are shown: a generated file may have the same mistake in each of its lines."""
 
@@ -233,6 +238,11 @@ def run_command(command: Command, words: list[str]) -> int:
         parsed, unknown = parser.parse_known_args(ours)
     except SystemExit as done:  # --help
         return done.code if isinstance(done.code, int) else codes.USAGE
+    if command.name in LINUX_ONLY and sys.platform != "linux":
+        raise UsageProblems(
+            [f"`paramserver {command.name}` needs Linux, and this system is {sys.platform}"],
+            "run it on Linux or in a container (deploy/compose.yaml); the client library and its commands work here",
+        )
     if example and not rest:
         raise UsageProblems(["no command: it stands after --"], f"such as: {example}")
     elsewhere = getattr(module, "elsewhere", None)  # of those that have more settings than flags

@@ -1,0 +1,54 @@
+"""Commands in an interpreter that lacks what Python lacks on macOS. No real Mac is used."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from paramserver.cli import entry
+from paramserver.lab.cluster import Cluster
+from tests.process.small import SMALL
+
+AS_ON_MACOS = """
+import asyncio, mmap, os, select, socket, sys, grpc, numpy
+for module, names in {
+    mmap: "MADV_HUGEPAGE",
+    os: "O_DIRECT O_TMPFILE fdatasync posix_fallocate posix_fadvise pipe2 waitid sched_getaffinity eventfd pidfd_open",
+    select: "epoll",
+    socket: "SOCK_CLOEXEC SOCK_NONBLOCK TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_CORK TCP_QUICKACK MSG_MORE",
+}.items():
+    for name in names.split():
+        vars(module).pop(name, None)
+import selectors
+selectors.DefaultSelector = selectors.PollSelector
+sys.platform = "darwin"
+from paramserver.cli import entry, main
+for command in entry.COMMANDS:
+    entry.module_of(command)
+sys.exit(main())
+"""
+
+
+def test_client_commands_work(tmp_path: Path) -> None:
+    with Cluster(1, options=SMALL) as cluster:
+        for words in (
+            ["worker", "--steps", "3", "--rank", "0", "--ranks", "1", "--session", str(tmp_path / "session")],
+            ["status"],
+            ["backup", "create", str(tmp_path / "backup")],
+        ):
+            command = [sys.executable, "-c", AS_ON_MACOS, *words, "--servers", cluster.endpoints]
+            done = subprocess.run(command, capture_output=True, text=True)
+            assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("words", ["server --node 1", "demo", "launch -n 2 -- true", "chaos run", "wal verify data"])
+def test_commands_that_need_linux_report_it(
+    words: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "platform", "darwin")
+    assert entry._run(words.split()) == 2
+    assert "needs Linux, and this system is darwin" in capsys.readouterr().err
+    assert entry._run([*words.partition(" -")[0].split(), "--help"]) == 0
