@@ -43,11 +43,11 @@ from paramserver.server.fault_injection.control import Injection
 from paramserver.server.graceful_stop import hand_over
 from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.known_answers import GROUPS, check_arithmetic, known_answers, needed
+from paramserver.server.observe.contribution import Contribution
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.incidents import Incidents
 from paramserver.server.observe.lag import LoopLag
-from paramserver.server.observe.picture import Contribution
 from paramserver.server.observe.process import resident_bytes, version
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
@@ -210,11 +210,14 @@ class Node:
             post=mailbox.post,
         )
         self._contribution = Contribution(
+            groups=self._parts.groups,
             shards=self._parts.shards_here,
+            catalogue=lambda: self._parts.catalogue.models.values(),
             gauges=self._gauges,
             load=self._parts.load,
             steps=self._steps,
             incidents=self._incidents,
+            now_s=time.monotonic,
         )
         self._groups, self._hosting = self._parts.groups, self._parts.hosting
         self._groups.moved = dict(disk.moved)
@@ -286,6 +289,7 @@ class Node:
         while True:
             await asyncio.sleep(COMPARE_S)
             self._parts.load.sample(self._clock.now_ms() / 1000)
+            self._contribution.sample()
             self._incidents.look(self._transport.connected, self._parts.board.leaderships)
             for leader in tuple(self._parts.shards.values()):
                 leader.tick(self._clock.now_ms())

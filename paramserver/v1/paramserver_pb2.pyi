@@ -3203,6 +3203,10 @@ class ModelProgress(google.protobuf.message.Message):
     TRANSFERRED_BYTES_FIELD_NUMBER: builtins.int
     LATE_RANK_FIELD_NUMBER: builtins.int
     LATE_SECONDS_FIELD_NUMBER: builtins.int
+    MODE_FIELD_NUMBER: builtins.int
+    IDLE_SECONDS_FIELD_NUMBER: builtins.int
+    STEPPED_FIELD_NUMBER: builtins.int
+    STEP_RATES_FIELD_NUMBER: builtins.int
     model: builtins.int
     name: builtins.str
     steps: builtins.int
@@ -3215,6 +3219,15 @@ class ModelProgress(google.protobuf.message.Message):
     """the one that steps waited longest for, where this node knows"""
     late_seconds: builtins.float
     """in all; 0: nobody was waited for, or another node knows"""
+    mode: global___Mode.ValueType
+    idle_seconds: builtins.float
+    """since the last step, or the last published version"""
+    stepped: builtins.bool
+    """false: this node saw no step, so idle_seconds is a minimum"""
+    @property
+    def step_rates(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+        """per second, for each 5 s of the last 5 min, oldest first; NaN: unknown"""
+
     def __init__(
         self,
         *,
@@ -3227,10 +3240,86 @@ class ModelProgress(google.protobuf.message.Message):
         transferred_bytes: builtins.int = ...,
         late_rank: builtins.int = ...,
         late_seconds: builtins.float = ...,
+        mode: global___Mode.ValueType = ...,
+        idle_seconds: builtins.float | None = ...,
+        stepped: builtins.bool = ...,
+        step_rates: collections.abc.Iterable[builtins.float] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["late_rank", b"late_rank", "late_seconds", b"late_seconds", "model", b"model", "name", b"name", "open", b"open", "parameters", b"parameters", "ranks", b"ranks", "steps", b"steps", "transferred_bytes", b"transferred_bytes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_idle_seconds", b"_idle_seconds", "idle_seconds", b"idle_seconds"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_idle_seconds", b"_idle_seconds", "idle_seconds", b"idle_seconds", "late_rank", b"late_rank", "late_seconds", b"late_seconds", "mode", b"mode", "model", b"model", "name", b"name", "open", b"open", "parameters", b"parameters", "ranks", b"ranks", "step_rates", b"step_rates", "stepped", b"stepped", "steps", b"steps", "transferred_bytes", b"transferred_bytes"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_idle_seconds", b"_idle_seconds"]) -> typing.Literal["idle_seconds"] | None: ...
 
 global___ModelProgress = ModelProgress
+
+@typing.final
+class ModelUse(google.protobuf.message.Message):
+    """What group 0 knows of a model."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    WORKERS_FIELD_NUMBER: builtins.int
+    VERSIONS_FIELD_NUMBER: builtins.int
+    RUN_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    workers: builtins.int
+    """ranks whose lease is held"""
+    run: builtins.str
+    """the run of which this model is a fragment, if any"""
+    @property
+    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___VersionSize]:
+        """of published weights, newest first"""
+
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        workers: builtins.int = ...,
+        versions: collections.abc.Iterable[global___VersionSize] | None = ...,
+        run: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["model", b"model", "run", b"run", "versions", b"versions", "workers", b"workers"]) -> None: ...
+
+global___ModelUse = ModelUse
+
+@typing.final
+class VersionSize(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: builtins.int
+    BYTES_FIELD_NUMBER: builtins.int
+    version: builtins.int
+    bytes: builtins.int
+    def __init__(
+        self,
+        *,
+        version: builtins.int = ...,
+        bytes: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "version", b"version"]) -> None: ...
+
+global___VersionSize = VersionSize
+
+@typing.final
+class CommitTimes(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: builtins.int
+    SECONDS_FIELD_NUMBER: builtins.int
+    LONGEST_SECONDS_FIELD_NUMBER: builtins.int
+    count: builtins.int
+    seconds: builtins.float
+    longest_seconds: builtins.float
+    def __init__(
+        self,
+        *,
+        count: builtins.int = ...,
+        seconds: builtins.float = ...,
+        longest_seconds: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "longest_seconds", b"longest_seconds", "seconds", b"seconds"]) -> None: ...
+
+global___CommitTimes = CommitTimes
 
 @typing.final
 class Incident(google.protobuf.message.Message):
@@ -3306,6 +3395,8 @@ class NodeStatus(google.protobuf.message.Message):
     ZONE_FIELD_NUMBER: builtins.int
     PROGRESS_FIELD_NUMBER: builtins.int
     INCIDENTS_FIELD_NUMBER: builtins.int
+    USES_FIELD_NUMBER: builtins.int
+    COMMITS_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     cluster: builtins.bytes
@@ -3338,6 +3429,14 @@ class NodeStatus(google.protobuf.message.Message):
     def incidents(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Incident]:
         """the last ones, the newest first"""
 
+    @property
+    def uses(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelUse]:
+        """from nodes with a replica of group 0"""
+
+    @property
+    def commits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CommitTimes]:
+        """by this node's leaders, for each 5 s of the last 5 min, oldest first"""
+
     def __init__(
         self,
         *,
@@ -3359,8 +3458,10 @@ class NodeStatus(google.protobuf.message.Message):
         zone: builtins.str = ...,
         progress: collections.abc.Iterable[global___ModelProgress] | None = ...,
         incidents: collections.abc.Iterable[global___Incident] | None = ...,
+        uses: collections.abc.Iterable[global___ModelUse] | None = ...,
+        commits: collections.abc.Iterable[global___CommitTimes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "state", b"state", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 

@@ -8,12 +8,15 @@ import re
 import socket
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+import paramserver
 from paramserver.lab.cluster import PARAMSERVER, Cluster
 from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
@@ -113,6 +116,36 @@ def test_the_page_and_what_it_asks_for(cluster: Cluster) -> None:
     (model,) = state["models"]
     assert (model["name"], model["steps"], model["ranks"]) == (MODEL, STEPS, RANKS)
     assert any(one["text"].endswith("leads group 1") for one in state["incidents"])
+
+
+def test_published_weights_and_fragments_show_their_own_numbers(cluster: Cluster) -> None:
+    with paramserver.connect(cluster.endpoints, timeout=60) as client:
+
+        def publish(part: int) -> None:
+            with paramserver.Publisher(client, "sharded", part=(part, 2)) as publisher:
+                publisher.publish({f"w{part}": np.ones(1000, np.float32)}, version=7)
+
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(publish, range(2)))
+        for name, tensor in (("run.0", "a"), ("run.1", "b"), ("sweep.0", "a"), ("sweep.1", "a")):
+            weights = {tensor: np.ones(10, np.float32)}
+            model = client.model(
+                name, weights, optimizer=paramserver.sgd(1.0), mode=paramserver.rounds(), initial=weights
+            )
+            if name.startswith("run"):
+                model.join()
+
+        def shown() -> Any:
+            models = {one["name"]: one for one in json.loads(get(cluster, 1, "/state")[1])["models"]}
+            return models if "sweep.1" in models and models["sweep.1"]["workers"] is not None else None
+
+        models = cluster.wait_for(shown, "the page to show the last model", poll_s=0.2)
+    assert set(models) == {MODEL, "sharded", "run", "sweep.0", "sweep.1"}
+    assert [models["run"][key] for key in ("mode", "fragments", "workers", "parameters")] == ["rounds", 2, 1, 20]
+    assert list(models).index("run") < list(models).index("sweep.1"), "active models come first"
+    (version,) = models["sharded"]["versions"]
+    assert (version["version"], models["sharded"]["parameters"]) == (7, None)
+    assert 8000 <= version["bytes"] < 9000, "both parts, each with a header"
 
 
 def test_a_node_that_waits_for_the_others_lives_and_is_not_ready() -> None:

@@ -1,4 +1,4 @@
-"""The cluster as one picture: what this node adds to its status for it, and what all nodes say, put together.
+"""The cluster as one picture: the statuses of all nodes, put together.
 
 Invariants: others are asked at most once a second, however many people look, and not at all when nobody does; a node
 that is silent costs ASK_TIMEOUT_S and is shown as silent. Must not know: how it is drawn.
@@ -7,83 +7,24 @@ that is silent costs ASK_TIMEOUT_S and is shown as silent. Must not know: how it
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
 from paramserver.server.catalogue.state import NodeState
-from paramserver.server.observe.incidents import Incidents
-from paramserver.server.observe.load import Load
-from paramserver.server.observe.steps import StepFigures
+from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
+from paramserver.server.observe.model_summary import summaries
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
-from paramserver.server.shard.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Refusal
-from paramserver.wire.spec import Mode
-from paramserver.wire.versions import may_be_published
 
 ASK_TIMEOUT_S = 1.0
 FRESH_S = 0.9
 """So old a picture is shown again."""
-MODELS_MAX = 100
-"""The newest ones."""
 INCIDENTS_SHOWN = 50
 SAME_S = 5.0
 """Nodes that say the same within this time mean the same thing."""
-GAUGES = ("loop_lag_ms_p99_1m", "memory_bytes", "memory_bytes_bound", "push_streams")
-
-
-class Contribution:
-    """What this node adds to its own status."""
-
-    def __init__(
-        self,
-        *,
-        shards: Callable[[], Iterable[Shard]],
-        gauges: Callable[[], Mapping[str, float]],
-        load: Load,
-        steps: StepFigures,
-        incidents: Incidents,
-    ) -> None:
-        self._shards = shards
-        self._gauges = gauges
-        self._load = load
-        self._steps = steps
-        self._incidents = incidents
-
-    def add(self, status: pb.NodeStatus) -> None:
-        gauges = self._gauges()
-        status.gauges.update({name: gauges[name] for name in GAUGES if name in gauges})
-        status.incidents.extend(self._incidents.told())
-        known: dict[int, pb.ModelProgress] = {}
-        for shard in sorted(self._shards(), key=lambda shard: shard.info.create.model, reverse=True):
-            model, done = shard.info.create.model, shard.published[-1].version
-            spec = shard.info.create.spec
-            if spec.mode is Mode.PUBLISHED and not may_be_published(spec.name):
-                continue  # it holds a published version
-            if model in known:
-                known[model].steps = min(known[model].steps, done)
-            elif len(known) < MODELS_MAX:
-                known[model] = self._progress(shard, done)
-        status.progress.extend(known.values())
-
-    def _progress(self, shard: Shard, steps: int) -> pb.ModelProgress:
-        create = shard.info.create
-        progress = pb.ModelProgress(
-            model=create.model,
-            name=create.spec.name,
-            steps=steps,
-            ranks=create.spec.ranks,
-            parameters=create.spec.parameters,
-            open=shard.info.is_open,
-        )
-        if (load := self._load.models.get(create.model)) is not None:
-            progress.transferred_bytes = load.pushed_bytes + load.returned_bytes + load.pulled_bytes
-        if (waits := self._steps.models.get(create.model)) is not None:
-            rank, late = max(waits.ranks.items(), key=lambda item: item[1].late_s)
-            progress.late_rank, progress.late_seconds = rank, late.late_s
-        return progress
 
 
 class Picture:
@@ -124,7 +65,9 @@ class Picture:
                 self._node(node, address, answer) for (node, address), answer in zip(places.items(), found, strict=True)
             ],
             "groups": _groups([state for one in answers for state in one.groups], self._groups.layout),
-            "models": _models(answers),
+            "models": summaries(answers),
+            "interval_s": INTERVAL_S,
+            "commits": _commits(answers),
             "alarms": [{"node": one.node, "text": text} for one in answers for text in one.alarms],
             "incidents": _incidents(answers),
         }
@@ -181,30 +124,16 @@ def _groups(states: Sequence[pb.GroupState], layout: Iterable[int]) -> list[dict
     return shown
 
 
-def _models(answers: Iterable[pb.NodeStatus]) -> list[dict[str, Any]]:
-    """The newest first. A replica may be behind: the furthest one counts."""
-    models: dict[int, dict[str, Any]] = {}
-    for one in (progress for answer in answers for progress in answer.progress):
-        known = models.setdefault(
-            one.model,
-            {
-                "model": one.model,
-                "name": one.name,
-                "ranks": one.ranks,
-                "parameters": one.parameters,
-                "open": one.open,
-                "steps": 0,
-                "bytes": 0,
-                "late_rank": 0,
-                "late_s": 0.0,
-            },
-        )
-        known["open"] = known["open"] or one.open
-        known["steps"] = max(known["steps"], one.steps)
-        known["bytes"] += one.transferred_bytes
-        if one.late_seconds > known["late_s"]:
-            known["late_rank"], known["late_s"] = one.late_rank, one.late_seconds
-    return [models[model] for model in sorted(models, reverse=True)][:MODELS_MAX]
+def _commits(answers: Iterable[pb.NodeStatus]) -> list[dict[str, float] | None]:
+    """The commit latency of all leaders in each interval, oldest first; None where nothing was committed."""
+    intervals = [pb.CommitTimes() for _ in range(INTERVALS)]
+    for answer in answers:
+        for total, more in zip(intervals, answer.commits, strict=False):
+            add_commits(total, more)
+    return [
+        {"mean_s": round(one.seconds / one.count, 6), "longest_s": round(one.longest_seconds, 6)} if one.count else None
+        for one in intervals
+    ]
 
 
 def _incidents(answers: Iterable[pb.NodeStatus]) -> list[dict[str, Any]]:

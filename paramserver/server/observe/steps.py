@@ -14,6 +14,7 @@ from itertools import accumulate
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Committed, Outcome
 from paramserver.server.shard.spectator import Spectator
+from paramserver.v1 import paramserver_pb2 as pb
 
 MODELS_MAX = 256
 """Those whose ranks are told apart: the ones that stepped last."""
@@ -47,6 +48,9 @@ class StepFigures(Spectator):
         self._commits = [0] * (len(COMMIT_STEPS_S) + 1)
         self.commits_s = 0.0
         """All commits together."""
+        self._taken = (0, 0.0)
+        """Number and total time of the commits at the last `take_commits`."""
+        self._longest_s = 0.0
 
     def contributed(self, model: int, rank: int, *, first: bool, last: bool) -> None:
         now_s = self._now_s()
@@ -70,9 +74,16 @@ class StepFigures(Spectator):
                 took_s = self._now_s() - begin_s
                 self._commits[bisect_left(COMMIT_STEPS_S, took_s)] += 1
                 self.commits_s += took_s
+                self._longest_s = max(self._longest_s, took_s)
             done(outcome)
 
         return ended
+
+    def take_commits(self) -> pb.CommitTimes:
+        """The commits since the last call."""
+        (count, seconds), self._taken = self._taken, (sum(self._commits), self.commits_s)
+        longest_s, self._longest_s = self._longest_s, 0.0
+        return pb.CommitTimes(count=self._taken[0] - count, seconds=self.commits_s - seconds, longest_seconds=longest_s)
 
     def commits(self) -> list[tuple[str, float]]:
         """(bound in seconds, commits that took at most that), as a histogram has it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import shutil
 import subprocess
@@ -125,11 +126,18 @@ def test_a_server_that_is_asked_too_much_stays_alive() -> None:
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs node")
 @pytest.mark.parametrize(
-    ("steps_every_s", "said"), [(0.1, "10.0 steps/s"), (15, "3.1 steps/min"), (1000, "no step for 59 s")]
+    ("model", "said"),
+    [
+        ({"idle_s": 0.2, "rates": [3, 10]}, "10.0 steps/s"),
+        ({"idle_s": 12, "rates": [1 / 15, None, None]}, "4.0 steps/min"),
+        ({"idle_s": 40, "rates": [10, 0]}, "last step 40 s ago"),
+        ({"idle_s": 7200, "rates": []}, "last step 2 h ago"),
+        ({"idle_s": 600, "idle_exact": False}, "no new step for at least 10 min"),
+    ],
 )
-def test_the_page_says_how_fast_steps_are_also_where_each_takes_long(steps_every_s: float, said: str) -> None:
-    functions = re.findall(r"^function (?:rate|pace)\(.*?^}", PAGE, re.DOTALL | re.MULTILINE)
-    seen = [[1000 * at, int(at / steps_every_s + 1e-6)] for at in range(60)]
-    script = "\n".join(["const RATE_OVER = 10;", *functions, f"console.log(pace({seen}))"])
+def test_the_page_shows_the_step_rate_or_the_idle_time(model: dict[str, Any], said: str) -> None:
+    functions = re.findall(r"^function (?:duration|activity)\(.*?^}", PAGE, re.DOTALL | re.MULTILINE)
+    shown = json.dumps({"open": True, "steps": 5, "idle_exact": True, **model})
+    script = "\n".join([*functions, f"console.log(activity({shown}, 'step', 5))"])
     told = subprocess.run(["node", "-e", script], capture_output=True, text=True, check=True)
     assert told.stdout == f"{said}\n"
