@@ -98,7 +98,9 @@ class Node:
     ) -> None:
         sockets = sockets or SocketSecurity(None)
         self._certificates = sockets.certificates
-        open_channel = partial(open_async_channel, certificates=sockets.certificates)
+        tokens = tokens or Tokens()
+        self._wall = tokens.wall
+        self._open_channel = open_channel = partial(open_async_channel, certificates=sockets.certificates)
         self._config = config
         self._injection = injection
         self._disk = disk
@@ -196,7 +198,8 @@ class Node:
             on_leading=lambda group, term: log.info("this node leads group %d in term %d", group, term),
             blocking=asyncio.to_thread,
             taken_up=lambda: disk.identity.take_up(disk.listed),
-            tokens=(tokens or Tokens()).told,
+            tokens=tokens.told,
+            wall=tokens.wall,
             secured=self._certificates is not None,
             told=lambda: node_addresses.told(disk.identity, config.address, introductions, self._parts.groups),
             lacking=introductions.lacking,
@@ -247,6 +250,8 @@ class Node:
                 raise CannotStart(self._was_removed())
         if self._watchers is not None:
             await self._watchers.start()
+        if self._certificates is not None:
+            self._tasks.append(self._wall.follow(self._peer_addresses, self._open_channel))
         await self._server.start()
         if not self._parts.waiting:
             self._transport.start()
@@ -385,9 +390,15 @@ class Node:
             yield self._injection.alarm()
         yield from self._files.alarms()
         yield from expiry.alarms(self._certificates)
+        yield from self._wall.alarms()
         for leader in self._parts.shards.values():
             yield from leader.alarms
         yield from self._parts.catalogue_leader.troubles()
+
+    def _peer_addresses(self) -> list[str]:
+        """The addresses at which this node dials the other nodes."""
+        addresses = [address for node, address in self._groups.addresses.items() if node != self._config.node]
+        return [self._config.dial.get(address, address) for address in addresses]
 
     def _members(self) -> dict[NodeId, Member]:
         """The nodes whose data folders are known here."""

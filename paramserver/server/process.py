@@ -130,7 +130,7 @@ async def _serve(config: NodeConfig) -> int:
         sockets = SocketSecurity(certificates)
         if certificates is not None:
             handshakes.follow(lambda problem: loop.call_soon_threadsafe(sockets.tell, problem))
-        shown = None if certificates is None else credentials(certificates)
+        shown = None if certificates is None else credentials(certificates, config.address)
     except tls.BadCertificates as error:
         raise CannotStart(str(error)) from None
     tokens = Tokens(trust_s=config.token_trust_ms / 1000)
