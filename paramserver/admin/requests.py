@@ -269,8 +269,9 @@ class Admin:
             if left_s <= 0:
                 reasons = "; ".join(f"{server}: {cause}" for server, cause in said.items())
                 raise Unreachable(
-                    f"group 0's leader did not answer within {self.timeout_s:g} s ({reasons})",
-                    "paramserver status --servers ... shows who answers; group 0 needs a majority of its nodes",
+                    f"the leader of the metadata group (group 0) did not respond within {self.timeout_s:g} s "
+                    f"({reasons})",
+                    "group 0 needs a majority of its nodes; run paramserver status and start the nodes that are down",
                 )
             attempt_s = min(left_s, ATTEMPT_TIMEOUT_S)
             try:

@@ -335,10 +335,10 @@ def cause_of(error: grpc.RpcError, address: str) -> str:
     code = error.code() if isinstance(error, grpc.Call) else None
     details = (error.details() or "") if isinstance(error, grpc.Call) else str(error)
     if code == grpc.StatusCode.DEADLINE_EXCEEDED:
-        return "no answer in time"
+        return "timed out"
     if code == grpc.StatusCode.UNAVAILABLE:
         if "Connection refused" in details:
-            return "connection refused: no server listens there"
+            return "connection refused: no server is listening"
         if "DNS" in details or "resolution" in details:
             return "no such host"
         if tls_problems.may_explain(details):

@@ -26,11 +26,15 @@ POLL_S = 0.1
 ASK_TIMEOUT_S = 15.0
 """For one answer of group 0's leader."""
 SERVERS = flags.SERVERS
-JSON = Flag("--json", "the last line of standard output is one JSON object; progress goes to standard error")
-DRY_RUN = Flag("--dry-run", "say the steps and the quorum arithmetic, and change nothing")
-NO_WAIT = Flag("--no-wait", "return when it is recorded; it goes on by itself")
-TIMEOUT = Flag("--timeout", "seconds to wait for it", flags.number(0.1, 86_400), 600.0, "SECONDS")
-LOOKING = (SERVERS, JSON, Flag("--timeout", "seconds to wait for answers", flags.number(0.1, 600), 10.0, "SECONDS"))
+JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
+DRY_RUN = Flag("--dry-run", "print the steps and each group's quorum without changing anything")
+NO_WAIT = Flag("--no-wait", "return once the change is recorded; it continues in the background")
+TIMEOUT = Flag("--timeout", "how long to wait for the change to finish", flags.number(0.1, 86_400), 600.0, "SECONDS")
+LOOKING = (
+    SERVERS,
+    JSON,
+    Flag("--timeout", "how long to wait for the servers", flags.number(0.1, 600), 10.0, "SECONDS"),
+)
 CHANGING = (SERVERS, DRY_RUN, NO_WAIT, TIMEOUT, JSON)
 
 
@@ -90,7 +94,8 @@ def change(values: flags.Values, request: Any, done: Callable[[ClusterView], boo
         print(json.dumps({**asdict(planned), "dry_run": values["dry_run"], "done": done_word(values, finished)}))
     if not finished:
         raise CommandError(
-            f"recorded, and not done within {values['timeout']:g} s; it goes on by itself",
+            f"the change was recorded but did not finish within {values['timeout']:g} s; it continues in the "
+            "background",
             SHOWN_BY,
             code=codes.LATER,
         )
@@ -100,9 +105,9 @@ def change(values: flags.Values, request: Any, done: Callable[[ClusterView], boo
 def interrupted(*, recorded: bool) -> CommandError:
     """What to say after Ctrl-C. `recorded`: group 0 had answered already."""
     if recorded:
-        cause = "interrupted; what was recorded goes on by itself"
+        cause = "interrupted; the recorded change continues in the background"
     else:
-        cause = "interrupted; it may have been recorded, and then goes on by itself"
+        cause = "interrupted; if the change was recorded, it continues in the background"
     return CommandError(cause, SHOWN_BY, code=codes.INTERRUPTED)
 
 
@@ -112,7 +117,7 @@ def done_word(values: flags.Values, finished: bool) -> bool:
 
 def tell(planned: PlannedChange, stream: TextIO, *, dry_run: bool) -> None:
     if dry_run:
-        print("would do, and has done nothing:", file=stream)
+        print("dry run, nothing was changed. Planned steps:", file=stream)
     for step in planned.steps:
         print(f"  {escape(step, 500)}", file=stream)
     if dry_run and planned.arithmetic:
@@ -144,8 +149,8 @@ def wait(admin: Admin, done: Callable[[ClusterView], bool], deadline: float, str
         time.sleep(POLL_S)
 
 
-SHOWN_BY = "paramserver group list --servers ... shows what is being moved and what is in its way"
-STAGES = {"create": "being made", "learn": "catching up as a learner", "swap": "taking its place as a voter"}
+SHOWN_BY = "run paramserver group list to see pending moves and what blocks them"
+STAGES = {"create": "being created", "learn": "catching up as a learner", "swap": "becoming a voter"}
 
 
 def _once(line: str, said: set[str], stream: TextIO) -> None:

@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from paramserver.lab.chaos.result import ChaosResult
 
 SUITE_NAMES = ("slice", "quick", "full", "soak")
-SEED = Flag("--seed", "draws targets, times and durations; the same seed, the same plan",
+SEED = Flag("--seed", "random seed for targets, times and durations; the same seed gives the same plan",
             flags.integer(0, 2**31 - 1), 1, "N")  # fmt: skip
-PLAN = Flag("--plan", "a plan in JSON or TOML, in place of a suite (docs/faults.md)", flags.path, None, "FILE")
-KINDS = Flag("--kinds", "only these kinds of faults, with commas", flags.text_value, None, "NAME,...")
-OUT = Flag("--out", "write chaos.json, chaos.md and chaos.html here; logs and data folders lie here while it runs",
+PLAN = Flag("--plan", "a JSON or TOML plan to run instead of a suite (docs/faults.md)", flags.path, None, "FILE")
+KINDS = Flag("--kinds", "inject only these kinds of faults (comma-separated)", flags.text_value, None, "NAME,...")
+OUT = Flag("--out", "directory for chaos.json, chaos.md and chaos.html, and for logs and server data during the run",
            flags.path, None, "FOLDER")  # fmt: skip
-KEEP = Flag("--keep", "keep logs and data folders when all is well, too")
-JSON = Flag("--json", "the last line of standard output is one JSON object; progress goes to standard error")
+KEEP = Flag("--keep", "keep logs and server data even if all checks pass")
+JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
 
 
 def _run(values: flags.Values) -> int:
@@ -51,7 +51,7 @@ def _check(values: flags.Values, problems: list[str]) -> None:
     if out is not None:
         problems += paths.not_empty(out, "--out")
     if find_spec("sklearn") is None:
-        problems.append("the digits come with scikit-learn, which is not installed: pip install 'paramserver[demo]'")
+        problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
     _plan(values, problems)
 
 
@@ -67,7 +67,7 @@ def _plan(values: flags.Values, problems: list[str]) -> Plan | None:
         plan = narrowed(plan, kinds, values["repetitions"])
         away = skipped(plan)
         if len(away) == len(plan.faults):
-            raise PlanError([f"{kind} can't be run: {why}" for kind, why in away.items()])
+            raise PlanError([f"{kind} cannot run: {why}" for kind, why in away.items()])
     except PlanError as error:
         problems += error.problems
         return None
@@ -128,9 +128,9 @@ def _close(result: ChaosResult) -> None:
     if not result.passed:
         print(f"{len(result.problems)} checks failed", file=sys.stderr)
     if result.kept:
-        print(f"logs and data folders: {escape(result.kept, None)}", file=sys.stderr, flush=True)
+        print(f"logs and server data: {escape(result.kept, None)}", file=sys.stderr, flush=True)
     if not result.passed:
-        print(f"the same plan again: {escape(result.replay, None)}", file=sys.stderr, flush=True)
+        print(f"to repeat this plan: {escape(result.replay, None)}", file=sys.stderr, flush=True)
 
 
 def _replay(values: flags.Values, mode: str) -> str:
@@ -141,13 +141,15 @@ def _replay(values: flags.Values, mode: str) -> str:
     return shlex.join([*words, "--seed", str(values["seed"])])
 
 
-REPETITIONS = Flag("--repetitions", "of each kind, whatever the plan says", flags.integer(1, 10_000), None, "N")
+REPETITIONS = Flag(
+    "--repetitions", "number of faults of each kind; overrides the plan", flags.integer(1, 10_000), None, "N"
+)
 RUN = Verb(
-    "Start a cluster on this machine, train and count on it, and inject faults; say how long training stood still,\n"
-    "what was lost, doubled or stale, and whether every bit is that of a run without faults.",
-    "examples:\n  paramserver chaos run --suite quick --json\n"
-    "  paramserver chaos run --kinds kill_leader,pause_leader --repetitions 10 --seed 7 --out results\n\n"
-    "exit code 1: an update lost or doubled, a stale read, other bits, a hang, or a fault that proves nothing\n",
+    "Start a cluster on this machine and inject faults under load. Report stall times, lost or duplicated updates, "
+    "stale reads, and whether the weights are bit-identical to a run without faults.",
+    "examples:\n  paramserver chaos run --suite quick --json\n  paramserver chaos run --kinds "
+    "kill_leader,pause_leader --repetitions 10 --seed 7 --out results\n\nExits with 1 after a lost or duplicated "
+    "update, a stale read, differing weights, a hang, or an inconclusive fault.\n",
     (
         Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes) or full (more than 500 faults)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
@@ -158,11 +160,12 @@ RUN = Verb(
     _check,
 )  # fmt: skip
 SOAK = Verb(
-    "Inject faults of all kinds into one cluster, mixed, for as long as you say, and watch its servers' memory and\n"
-    "descriptors for growth.",
-    "example:\n  paramserver chaos soak --minutes 30 --json --out soak\n\nexit code 1: as of chaos run, or growth\n",
+    "Inject a mix of faults into one cluster for a given time, and check the servers for memory and file descriptor "
+    "leaks.",
+    "example:\n  paramserver chaos soak --minutes 30 --json --out soak\n\nExits with 1 if a check of `chaos run` "
+    "fails or a leak is found.\n",
     (
-        Flag("--minutes", "how long", flags.number(0.1, 100_000), 30.0, "N"),
+        Flag("--minutes", "duration of the run", flags.number(0.1, 100_000), 30.0, "N"),
         Flag("--suite", "a built-in plan", flags.choice(*SUITE_NAMES), "soak", "NAME"),
         PLAN, KINDS, REPETITIONS, SEED, OUT, KEEP, JSON,
     ),

@@ -14,13 +14,13 @@ from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 
 DESCRIPTION = (
-    "Make one HTML file of a result of `paramserver chaos run`: tables, throughput over time with the faults in it,\n"
-    "and how stalls are distributed. The pictures need matplotlib: pip install 'paramserver[lab]'."
+    "Render the result of `paramserver chaos run` as one HTML file, with tables and charts of throughput and stalls. "
+    "The charts need matplotlib: pip install 'paramserver[lab]'."
 )
 EPILOG = "example:\n  paramserver chaos report results/chaos.json --html report.html\n"
 FLAGS = (
     Flag("RESULT", "the JSON file of a run", flags.path, required=True),
-    Flag("--html", "where to write the page", flags.path, metavar="FILE", required=True),
+    Flag("--html", "the HTML file to write", flags.path, metavar="FILE", required=True),
 )
 
 
@@ -34,13 +34,15 @@ def run(values: flags.Values, problems: list[str]) -> int:
     try:
         result = from_json(json.loads(read_text(source)))
     except TextFileError as error:
-        raise CommandError(f"{source}: {error}", "give the chaos.json of a run", code=codes.USAGE) from None
+        raise CommandError(f"{source}: {error}", "pass the chaos.json of a run", code=codes.USAGE) from None
     except (ResultError, ValueError, RecursionError) as error:
-        hint = "give the chaos.json that `paramserver chaos run --out FOLDER` of this version wrote"
+        hint = "pass a chaos.json written by this version's `paramserver chaos run --out DIR`"
         raise CommandError(f"{source}: not a result of a chaos run: {error}", hint, code=codes.USAGE) from None
     with paths.writing(target):
         if target.exists() and target.samefile(source):
-            raise CommandError(f"--html {target}: is the result itself", "name another file", code=codes.USAGE)
+            raise CommandError(
+                f"--html {target}: would overwrite the input file", "choose another file", code=codes.USAGE
+            )
         missing = write(result, target)
     if missing:
         print(missing, file=sys.stderr)

@@ -14,7 +14,7 @@ from paramserver.lab.chaos.figures import distribution
 if TYPE_CHECKING:
     from paramserver.lab.chaos.result import ChaosResult, FaultResult
 
-HEAD = ("fault", "times", "stood still (median)", "at worst", "result")
+HEAD = ("fault", "times", "median stall", "worst stall", "result")
 
 
 def lines(result: ChaosResult) -> list[str]:
@@ -25,9 +25,9 @@ def lines(result: ChaosResult) -> list[str]:
         f"{verdict}: {summary.faults} fault{'s' * (summary.faults != 1)} in {result.seconds:.0f} s.",
         f"  updates lost: {summary.lost}",
         f"  updates applied twice: {summary.duplicated}",
-        f"  reads of old values: {summary.stale_reads}",
-        f"  faults after which a bit differs from training without faults: {summary.not_identical}",
-        f"  faults after which training did not go on: {summary.hangs}",
+        f"  stale reads: {summary.stale_reads}",
+        f"  faults that changed the weights: {summary.not_identical}",
+        f"  faults after which training did not resume: {summary.hangs}",
         "",
     ]
     kinds: dict[str, list[FaultResult]] = {}
@@ -46,7 +46,7 @@ def _row(kind: str, some: list[FaultResult]) -> tuple[str, ...]:
     if any(one.lost or one.duplicated or one.stale_reads or one.hang or not one.bit_identical for one in valid):
         found = "FAILED"
     else:
-        found = "proves nothing" if len(valid) < len(some) else "all well"
+        found = "inconclusive" if len(valid) < len(some) else "passed"
     return escape(kind), str(len(some)), _ms(stalls.p50), _ms(stalls.max), found
 
 

@@ -27,14 +27,14 @@ TERMINATED = 143
 
 TABLE = f"""\
 exit codes:
-  {OK:<4} all well
+  {OK:<4} success
   {CHECK_FAILED:<4} a check failed
-  {USAGE:<4} wrong flags or configuration; nothing was started
-  {REFUSED:<4} refused by the servers; nothing was changed
+  {USAGE:<4} invalid flags or configuration; nothing was started
+  {REFUSED:<4} rejected by the servers; nothing was changed
   {UNREACHABLE:<4} servers unreachable
-  {INTERNAL:<4} a defect of the program
+  {INTERNAL:<4} internal error (a bug)
   {STORAGE:<4} storage failed (see docs/operate/disks.md)
-  {LATER:<4} begun and not done in time; it goes on by itself
+  {LATER:<4} timed out; the change continues in the background
   {INTERRUPTED:<4} interrupted
 """
 

@@ -25,34 +25,35 @@ if TYPE_CHECKING:
     from paramserver.lab.verdict import FaultFigure, RunResult
 
 DESCRIPTION = """\
-Start three servers and two workers on this machine and train a network on handwritten digits. In the middle a server
-that leads and a worker are killed with kill -9. Then the same seed is trained without a fault, and every weight on
-every server is compared, bit by bit.
+Start three servers and two workers on this machine and train a network on handwritten digits. During training, kill
+a leading server and a worker with kill -9. Then train again without failures, and check that the weights on every
+server are bit-identical.
 
-With --rounds: workers come, die and leave while the network learns. Each takes 50 steps by itself before it exchanges
-what they changed. Then the weights are made again from the list of who took part, and compared bit by bit."""
+With --rounds, workers join, crash and leave during training. Each takes 50 local steps per round (DiLoCo). The demo
+then replays the recorded rounds and checks that the weights are bit-identical."""
 EPILOG = (
-    "exit code 1: accuracy too low, an update lost or applied twice, bits that differ, or a run that proves nothing\n"
+    "Exits with 1 if accuracy is too low, an update is lost or duplicated, weights differ, or the run is "
+    "inconclusive.\n"
 )
 FLAGS = (
-    Flag("--rounds", "workers that come, die and leave, and exchange only now and then"),
+    Flag("--rounds", "show elastic training in rounds instead: workers join, crash and leave"),
     Flag("--model", "the network: mlp or cnn", flags.choice("mlp", "cnn"), "mlp", "NAME"),
-    Flag("--steps", "steps of training", flags.integer(5, 1_000_000), 600, "N"),
-    Flag("--margin", "steps that must lie before and after each fault", flags.integer(1, 100_000), 100, "N"),
-    Flag("--seed", "of weights and batches", flags.integer(0, 2**31 - 1), 1, "N"),
-    Flag("--codec", "of gradients, of weights that come back, and of sums in the log: fp32, bf16 or fp16",
+    Flag("--steps", "number of training steps", flags.integer(5, 1_000_000), 600, "N"),
+    Flag("--margin", "minimum number of steps before and after each failure", flags.integer(1, 100_000), 100, "N"),
+    Flag("--seed", "random seed for weights and batches", flags.integer(0, 2**31 - 1), 1, "N"),
+    Flag("--codec", "encoding of gradients, weights and log entries: fp32, bf16 or fp16",
          flags.choice(*flags.CODECS), "fp32", "NAME"),
-    Flag("--transport", "how gradients and weights travel: on connections of their own (auto), or over gRPC [auto]",
+    Flag("--transport", "auto sends tensors over separate data connections; grpc always uses gRPC [auto]",
          flags.choice("auto", "grpc"), metavar="NAME"),
-    Flag("--accuracy-min", "held-out accuracy to reach", flags.number(0, 1), 0.95, "FRACTION"),
-    Flag("--timeout", "seconds for each of the two runs", flags.number(1, 3600), 300.0, "SECONDS"),
-    Flag("--folder", "keep logs, records and data folders here (new or empty)", flags.path, None, "DIR"),
-    Flag("--json", "the last line of standard output is one JSON object"),
-    Flag("--plain", "plain lines even on a terminal"),
+    Flag("--accuracy-min", "minimum held-out accuracy", flags.number(0, 1), 0.95, "FRACTION"),
+    Flag("--timeout", "time limit for each of the two runs", flags.number(1, 3600), 300.0, "SECONDS"),
+    Flag("--folder", "keep logs, records and server data in this new or empty directory", flags.path, None, "DIR"),
+    Flag("--json", "print the result as one JSON object on the last line"),
+    Flag("--plain", "print plain lines, even on a terminal"),
 )  # fmt: skip
 NAMES = {"kill_leader": "server {node} (a leader) killed", "kill_worker": "worker {node} killed"}
 HAPPENINGS = {
-    "worker_comes": "worker {} came",
+    "worker_comes": "worker {} joined",
     "worker_killed": "worker {} killed",
     "worker_leaves": "worker {} left",
     "server_killed": "server {} (a leader) killed",
@@ -60,7 +61,7 @@ HAPPENINGS = {
 WITHOUT_ROUNDS = ("model", "steps", "margin", "codec", "transport")
 RUNS = {
     "run 1 of 2": "train on digits, and kill a server and a worker",
-    "run 2 of 2": "the same training, and nothing is killed",
+    "run 2 of 2": "repeat the training without failures",
 }
 
 
@@ -112,7 +113,7 @@ def _folder(values: flags.Values, problems: list[str]) -> Path | None:
     if folder is not None:
         problems += paths.not_empty(folder, "--folder")
     if find_spec("sklearn") is None:
-        problems.append("the digits come with scikit-learn, which is not installed: pip install 'paramserver[demo]'")
+        problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
     return folder
 
 
@@ -120,7 +121,7 @@ def _run_rounds(values: flags.Values, problems: list[str]) -> int:
     from paramserver.lab.errors import LabError
     from paramserver.lab.rounds_demo import RoundsOptions, run_rounds_demo
 
-    problems += [f"--{one} is for the demo without --rounds" for one in WITHOUT_ROUNDS if one in values.given]
+    problems += [f"--{one} cannot be used with --rounds" for one in WITHOUT_ROUNDS if one in values.given]
     options = RoundsOptions(
         seed=values["seed"],
         accuracy_min=values["accuracy_min"],
@@ -142,18 +143,18 @@ def _run_rounds(values: flags.Values, problems: list[str]) -> int:
 def tell_rounds(outcome: RoundsOutcome, stream: TextIO, *, plain: bool, as_json: bool) -> int:
     """The verdict for people and, if asked for, for programs. Returns the exit code."""
     rows = [
-        ("accuracy", f"{outcome.accuracy:.2%} on digits that were not trained on"),
-        ("rounds", f"{outcome.rounds}, with {outcome.workers} workers that came and went"),
+        ("accuracy", f"{outcome.accuracy:.2%} on held-out digits"),
+        ("rounds", f"{outcome.rounds}, with {outcome.workers} workers in total"),
         *(
-            (HAPPENINGS[one.what].format(one.number), f"training waited {_ms(one.waited_ms)}")
+            (HAPPENINGS[one.what].format(one.number), f"training stalled for {_ms(one.waited_ms)}")
             for one in outcome.happenings
         ),
-        ("bit-identical", f"{'yes' if outcome.same_bits else 'no'}, all servers and the training that was done again"),
+        ("bit-identical", f"{'yes' if outcome.same_bits else 'no'}, all servers compared with a replay of the rounds"),
     ]
     rows += [("problem", problem) for problem in outcome.problems]
     if not outcome.passed:
         rows.append(("logs and data", str(outcome.folder)))
-    title = "Workers came, died and left, and nothing was lost." if outcome.passed else "The demo failed."
+    title = "Workers joined, crashed and left, and nothing was lost." if outcome.passed else "The demo failed."
     box(title, rows, stream, plain=plain, good=outcome.passed)
     if as_json:
         print(json.dumps(_rounds_json(outcome)), flush=True)
@@ -178,9 +179,9 @@ def tell(outcome: DemoOutcome, stream: TextIO, *, plain: bool, as_json: bool) ->
     """The verdict for people and, if asked for, for programs. Returns the exit code."""
     verdict = outcome.verdict
     rows = [
-        ("accuracy", f"{verdict.accuracy:.2%} on digits that were not trained on"),
+        ("accuracy", f"{verdict.accuracy:.2%} on held-out digits"),
         ("steps", f"{verdict.steps}, {verdict.steps_per_s:.1f} steps/s"),
-        *((_fault_name(fault), f"training stood still for {_ms(fault.stall_ms)}") for fault in verdict.faults),
+        *((_fault_name(fault), f"training stalled for {_ms(fault.stall_ms)}") for fault in verdict.faults),
         ("updates lost", str(verdict.lost)),
         ("updates applied twice", str(verdict.duplicated)),
         ("bit-identical", f"{'yes' if verdict.bit_identical else 'no'}, the final weights of both runs on all servers"),
@@ -188,7 +189,11 @@ def tell(outcome: DemoOutcome, stream: TextIO, *, plain: bool, as_json: bool) ->
     rows += [("problem", problem) for problem in verdict.problems]
     if not verdict.passed:
         rows.append(("logs and data", str(outcome.folder)))
-    title = "Nothing was lost: the same weights with kills as without." if verdict.passed else "The demo failed."
+    title = (
+        "Nothing was lost: the weights are the same with and without failures."
+        if verdict.passed
+        else "The demo failed."
+    )
     box(title, rows, stream, plain=plain, good=verdict.passed)
     if as_json:
         print(json.dumps(verdict.as_json()), flush=True)
@@ -201,7 +206,7 @@ def _fault_name(fault: FaultFigure) -> str:
 
 def _ms(value: float) -> str:
     if not math.isfinite(value):
-        return "for ever"
+        return "the rest of the run"
     return f"{value:.0f} ms" if value < 1000 else f"{value / 1000:.2f} s"
 
 
@@ -269,5 +274,5 @@ class DemoScreen:
 
 def _doing(node: int, progress: Progress) -> str:
     if node in progress.down:
-        return "is down"
-    return "leads" if node in progress.leading else "follows"
+        return "down"
+    return "leader" if node in progress.leading else "follower"

@@ -116,7 +116,7 @@ def read(
         text, name, source = getattr(parsed, flag.key), flag.name, ""
         values[flag.key] = flag.default
         if text is None and flag.environment and (variable := os.environ.get(flag.environment, "").strip()):
-            text, name, source = variable, flag.environment, " of the environment"
+            text, name, source = variable, flag.environment, " in the environment"
         if text in (None, False) and (told := elsewhere.get(flag.key)) is not None:
             text, name, source = told.text, told.name, told.source
         if flag.convert is None:
@@ -156,7 +156,7 @@ def unknown_problems(unknown: Sequence[str], known: Sequence[str]) -> Iterable[s
 def raise_problems(problems: list[str], command: str) -> None:
     """Raise UsageProblems with all of them, if there are any."""
     if problems:
-        raise UsageProblems(problems, f"paramserver {command} --help shows the flags; nothing was started")
+        raise UsageProblems(problems, f"run paramserver {command} --help to list the flags; nothing was started")
 
 
 def did_you_mean(word: str, known: Sequence[str]) -> str:
@@ -174,9 +174,9 @@ def integer(low: int, high: int) -> Callable[[str], int]:
         try:
             value = int(text, 10)
         except ValueError:
-            raise ValueError(f"expected a whole number from {low} to {high}") from None
+            raise ValueError(f"expected an integer from {low} to {high}") from None
         if not low <= value <= high:
-            raise ValueError(f"expected a whole number from {low} to {high}")
+            raise ValueError(f"expected an integer from {low} to {high}")
         return value
 
     return convert
@@ -212,7 +212,7 @@ GRADIENT_CODECS = (*CODECS, "int8", "topk")
 
 def text_value(text: str) -> str:
     if not text:
-        raise ValueError("expected something, got nothing")
+        raise ValueError("expected a non-empty value")
     return text
 
 
@@ -259,7 +259,7 @@ def endpoints(text: str) -> tuple[str, ...]:
     if not found:
         raise ValueError("expected host:port,host:port,...")
     if len(set(found)) != len(found):
-        raise ValueError("an endpoint stands there twice")
+        raise ValueError("an address is listed twice")
     return found
 
 
@@ -271,16 +271,16 @@ def members(text: str) -> dict[int, str]:
         if not equals or not name.isascii() or not name.isdigit() or not 1 <= int(name) <= 65535:
             raise ValueError(f"expected 1=host:port,2=host:port,... with nodes from 1 to 65535, got '{escape(one)}'")
         if int(name) in found:
-            raise ValueError(f"node {int(name)} stands there twice")
+            raise ValueError(f"node {int(name)} is listed twice")
         if address in found.values():
-            raise ValueError(f"address {escape(address)} stands there twice")
+            raise ValueError(f"address {escape(address)} is listed twice")
         found[int(name)] = endpoint(address)
     return found
 
 
 SERVERS = Flag(
     "--servers",
-    "some servers of the cluster; one that answers is enough",
+    "server addresses; one reachable server is enough",
     endpoints,
     metavar="HOST:PORT,...",
     required=True,
@@ -290,19 +290,19 @@ SERVERS = Flag(
 TLS = (
     Flag(
         "--tls-ca",
-        "the CA of all certificates of the cluster (PEM)",
+        "the cluster's CA certificate (PEM), for mutual TLS",
         path,
         metavar="FILE",
         environment="PARAMSERVER_TLS_CA",
     ),
     Flag(
         "--tls-cert",
-        "the certificate to show; paramserver certs create makes it",
+        "this process's certificate (PEM); see paramserver certs create",
         path,
         metavar="FILE",
         environment="PARAMSERVER_TLS_CERT",
     ),
-    Flag("--tls-key", "its key", path, metavar="FILE", environment="PARAMSERVER_TLS_KEY"),
+    Flag("--tls-key", "the private key of --tls-cert", path, metavar="FILE", environment="PARAMSERVER_TLS_KEY"),
 )
 """For the same commands, which get them by themselves, and for servers."""
 
@@ -315,6 +315,6 @@ def detours(text: str) -> dict[str, str]:
         if not equals:
             raise ValueError(f"expected host:port=host:port,..., got '{escape(one)}'")
         if endpoint(address) in found:
-            raise ValueError(f"address {escape(address)} stands there twice")
+            raise ValueError(f"address {escape(address)} is listed twice")
         found[address] = endpoint(instead)
     return found

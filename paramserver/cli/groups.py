@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from paramserver.admin.stopped_groups import Stopped
 
 SOME = "--servers 127.0.0.1:7101"
-GROUP = Flag("GROUP", "its number; 0 is the catalogue", group_number, metavar="G", required=True)
+GROUP = Flag("GROUP", "the group number; 0 is the metadata group", group_number, metavar="G", required=True)
 
 
 def _list(values: flags.Values) -> int:
@@ -56,11 +56,13 @@ def underway(view: ClusterView) -> list[str]:
     """A line for each move, and for each replica that waits to be deleted."""
     out = []
     for move in view.moves:
-        state = "being given up" if move.cancelled else STAGES[move.stage]
+        state = "being cancelled" if move.cancelled else STAGES[move.stage]
         trouble = f": {escape(move.trouble, SENTENCE_MAX)}" if move.trouble else ""
         out += [f"group {move.group}: replica {move.replica} on node {move.to_node} is {state}{trouble}"]
     for left in view.leftovers:
-        out += [f"group {left.group}: replica {left.replica} on node {left.node} is no member and waits to be deleted"]
+        out += [
+            f"group {left.group}: replica {left.replica} on node {left.node} is no longer a member and will be deleted"
+        ]
     return out
 
 
@@ -85,7 +87,7 @@ def _show(values: flags.Values) -> int:
         if not reached:
             raise unanswered(answers)
         known = ", ".join(str(number) for number in sorted({one.group for node in reached for one in node.groups}))
-        raise CommandError(f"no node holds a replica of group {group}; there are {known}", code=codes.USAGE)
+        raise CommandError(f"no node holds a replica of group {group}; known groups: {known}", code=codes.USAGE)
     if values["json"]:
         shown = [{"node": node.node, "address": node.address, **asdict(state)} for node, state in holding]
         halt = next((asdict(one) for one in stopped(answers) if one.group == group), None)
@@ -100,19 +102,22 @@ def unanswered(answers: Sequence[Answer]) -> CommandError:
     from paramserver.admin import status
 
     causes = "; ".join(f"{one.address}: {one.cause}" for one in answers if isinstance(one, status.Unreachable))
-    hint = "are the servers running, and are these their addresses? (paramserver server --help)"
+    hint = "check that the servers are running and that the addresses in --servers are correct"
     if "UNAUTHENTICATED" in causes:
-        hint = "set PARAMSERVER_ACCESS_TOKEN to a token of this cluster; an admin makes one: paramserver token create"
-    return CommandError(f"no server answered: {causes}", hint, code=codes.UNREACHABLE)
+        hint = (
+            "set PARAMSERVER_ACCESS_TOKEN to a token of this cluster; an admin can create one with paramserver token "
+            "create"
+        )
+    return CommandError(f"no server responded: {causes}", hint, code=codes.UNREACHABLE)
 
 
 def lines(group: int, holding: list[tuple[NodeSnapshot, GroupSnapshot]]) -> list[str]:
     """The group for people. Members and match indexes are those that the leader of the highest term reports."""
     node, best = max(holding, key=lambda pair: (pair[1].leads, pair[1].term, pair[1].configuration_index))
-    led = f"node {node.node} (replica {best.replica})" if best.leads else "none that answers"
+    led = f"node {node.node} (replica {best.replica})" if best.leads else "none reachable"
     out = [f"group {group}: leader {led}, term {best.term}"]
-    kind = "joint, on its way to the next" if best.joint else "in force"
-    out += [f"configuration of index {best.configuration_index}, {kind}; next replica id {best.next_replica}", ""]
+    kind = "joint (membership change in progress)" if best.joint else "in force"
+    out += [f"configuration at index {best.configuration_index}, {kind}; next replica id {best.next_replica}", ""]
     rows = [
         (str(one.replica), str(one.node), one.role, str(one.match_index) if best.leads else "?")
         for one in best.members
@@ -141,9 +146,9 @@ def _stop(one: Stopped) -> str:
     voters = f"{one.voters} {'outgoing ' if one.outgoing else ''}voter{'s' if one.voters > 1 else ''}"
     causes: list[str] = []
     for nodes, words in (
-        (one.forgetful, "may have forgotten acknowledged entries"),
-        (one.broken, "can't run"),
-        (one.silent, "gave no answer"),
+        (one.forgetful, "may have lost acknowledged entries"),
+        (one.broken, "cannot run"),
+        (one.silent, "did not respond"),
     ):
         if nodes:
             whose = f"{len(nodes)}" if causes else f"{len(nodes)} of its {voters}"
@@ -152,12 +157,12 @@ def _stop(one: Stopped) -> str:
     if one.silent:
         out += f". Start node{'s' if len(one.silent) > 1 else ''} {', '.join(map(str, one.silent))} first"
         if one.forgetful:
-            out += ": a sound majority fills the others again by itself"
+            out += ": a healthy majority resynchronizes the others automatically"
     if one.forgetful:
         out += (
-            f". {'If they are lost, only' if one.silent else 'Only'} an operator who accepts the loss can go on: stop "
-            "a forgetful node, then paramserver wal accept-loss "
-            f"--data-dir ITS_FOLDER --group {one.group} (docs/operate/disks.md)"
+            f". {'If they are lost, you' if one.silent else 'You'} can resume only by accepting the loss: stop a "
+            "node that lost entries, then run paramserver wal accept-loss --data-dir ITS_DIRECTORY --group "
+            f"{one.group} (docs/operate/disks.md)"
         )
     return out
 
@@ -170,7 +175,7 @@ def marks(state: GroupSnapshot) -> str:
     if state.joint:
         found.append("joint")
     if state.transferee:
-        found.append(f"handing over to replica {state.transferee}")
+        found.append(f"transferring leadership to replica {state.transferee}")
     if state.forgetful:
         found.append("FORGETFUL")
     if state.distrusted:
@@ -208,7 +213,7 @@ def _move(values: flags.Values) -> int:
         if found is None or any(move.group == group for move in view.moves):
             return False
         if target not in found.nodes():
-            raise Refused(f"the move of group {group} to node {target} was given up; node {source} keeps its replica")
+            raise Refused(f"the move of group {group} to node {target} was cancelled; node {source} keeps its replica")
         return True
 
     request = pb.ReshapeRequest(move=pb.MoveReplica(group=group, from_node=source, to_node=target))
@@ -229,33 +234,33 @@ def _cancel(values: flags.Values) -> int:
 
 
 LIST = Verb(
-    "List the groups: leader, term, where their members live, what is being moved.",
+    "List the Raft groups with their leader, term, member nodes and pending moves.",
     f"example:\n  paramserver group list {SOME}\n",
     LOOKING,
     "group list",
     _list,
 )
 SHOW = Verb(
-    "Show one group: members and their roles, how far each replica is, configuration, log, marks.",
+    "Show one Raft group: its members and their roles, and each replica's log position and warnings.",
     f"example:\n  paramserver group show 1 {SOME}\n",
     (GROUP, *LOOKING),
     "group show",
     _show,
 )
 TRANSFER = Verb(
-    "Hand the leadership of a group to a node that holds one of its voters.",
+    "Transfer a group's leadership to another node that holds one of its voters.",
     f"example:\n  paramserver group transfer 1 --to 2 {SOME}\n",
-    (GROUP, Flag("--to", "the node to lead", node_number, metavar="N", required=True), *CHANGING),
+    (GROUP, Flag("--to", "the new leader's node number", node_number, metavar="N", required=True), *CHANGING),
     "group transfer",
     _transfer,
 )
 MOVE = Verb(
-    "Move a replica of a group from one node to another: a learner first, then in one joint change.",
+    "Move a group's replica to another node. The new replica catches up as a learner before it replaces the old one.",
     f"example:\n  paramserver group move 1 --from 3 --to 4 {SOME}\n",
     (
         GROUP,
-        Flag("--from", "the node to leave", node_number, metavar="N", required=True),
-        Flag("--to", "the node to go to", node_number, metavar="N", required=True),
+        Flag("--from", "the source node", node_number, metavar="N", required=True),
+        Flag("--to", "the destination node", node_number, metavar="N", required=True),
         *CHANGING,
     ),
     "group move",
@@ -263,7 +268,7 @@ MOVE = Verb(
     _check_move,
 )
 CANCEL = Verb(
-    "Give up a move of a group, unless its new replica votes already.",
+    "Cancel a replica move, unless the new replica is already a voter.",
     f"example:\n  paramserver group cancel 1 {SOME}\n",
     (GROUP, *CHANGING),
     "group cancel",

@@ -20,24 +20,24 @@ if TYPE_CHECKING:
     from paramserver.admin.status import Answer, GroupSnapshot
 
 DESCRIPTION = """\
-Say whether the cluster serves: exit code 0 only if every group has a leader that serves. Nodes that do not answer are
-named; as long as their groups serve without them, the code stays 0."""
+Check the cluster's health. Exit with 0 only if every group has a working leader. Unreachable nodes are listed, but
+do not fail the check while their groups work without them."""
 EPILOG = """\
 example, in a script that restarts node 2:
   paramserver health --wait 60 --without 2 && systemctl restart paramserver
 """
 FLAGS = (
     flags.SERVERS,
-    Flag("--wait", "seconds to ask again until it is so", flags.number(0, 86_400), 0.0, "SECONDS"),
+    Flag("--wait", "retry for this long until the check passes", flags.number(0, 86_400), 0.0, "SECONDS"),
     Flag(
         "--without",
-        "also require that all groups go on when this node stops: a majority of the others has caught up",
+        "also require that every group keeps a caught-up majority if this node stops",
         flags.integer(1, 65535),
         metavar="N",
     ),
-    Flag("--quiet", "print nothing, only end with the exit code"),
-    Flag("--json", "one JSON object instead of lines"),
-    Flag("--timeout", "seconds to wait for a node", flags.number(0.05, 600), 2.0, "SECONDS"),
+    Flag("--quiet", "print nothing; only set the exit code"),
+    Flag("--json", "print one JSON object"),
+    Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
 )
 CATALOGUE_GROUP = 0
 PAUSE_S = 0.25

@@ -21,8 +21,8 @@ from paramserver.cli.text import escape
 from paramserver.logs import now
 
 DESCRIPTION = """\
-Start a training script N times on this machine, and start those again that die. In the script paramserver.connect()
-finds the servers and its session by itself; rank and ranks are in the environment, by our names and by torchrun's."""
+Run N copies of a training script on this machine, and restart any that fail. In the script, paramserver.connect()
+finds the servers and its session automatically. The rank and world size are in the environment."""
 EPILOG = f"""\
 examples:
   paramserver launch -n 2 --local-servers run1 -- python train.py
@@ -30,31 +30,31 @@ examples:
   paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python train.py --epochs 3
 
 environment of each worker:
-  {flags.SERVERS.environment}, PARAMSERVER_SESSION   what connect() without arguments uses
-  PARAMSERVER_RANK, PARAMSERVER_RANKS        its rank from 0, and how many there are
+  {flags.SERVERS.environment}, PARAMSERVER_SESSION   used by connect() without arguments
+  PARAMSERVER_RANK, PARAMSERVER_RANKS        the rank, from 0, and the number of workers
   RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE
-                                             the same, as torchrun calls them
-  TORCHELASTIC_RESTART_COUNT                 how often this rank was started again
+                                             the same, under torchrun's names
+  TORCHELASTIC_RESTART_COUNT                 how often this rank has been restarted
 
-Each worker sees all GPUs, as under torchrun. `paramserver worker` and paramserver.Link take that of LOCAL_RANK by
-themselves, PyTorch with torch.cuda.set_device(int(os.environ["LOCAL_RANK"])).
+Each worker sees all GPUs, as with torchrun. `paramserver worker` and paramserver.Link select the GPU by LOCAL_RANK.
+In PyTorch, call torch.cuda.set_device(int(os.environ["LOCAL_RANK"])).
 
-Ctrl-C, SIGTERM and SIGHUP are passed on; after --grace seconds, or at a second Ctrl-C, what still runs is killed. The
-exit code is that of the first worker that failed for good (128 + N for signal N), 128 + N if signal N ended the job.
+Ctrl-C, SIGTERM and SIGHUP are forwarded to the workers, which are killed after --grace seconds or a second Ctrl-C.
+The launcher exits with the code of the first worker that fails with no restart left, or with 128 + N for signal N.
 """
 COMMAND = "paramserver launch -n 4 -- python train.py"
 FLAGS = (
-    Flag("--workers", "workers to start", flags.integer(1, 64), 1, "N", short="-n"),
+    Flag("--workers", "number of workers to start", flags.integer(1, 64), 1, "N", short="-n"),
     flags.SERVERS,
-    Flag("--local-servers", "instead of --servers: run three servers on loopback for this job, with their data in DIR; "
-         "the same DIR resumes", flags.path, metavar="DIR"),
-    Flag("--max-restarts", "starts of workers that died, all ranks together; then the job ends",
+    Flag("--local-servers", "instead of --servers: run three servers on loopback for this job, with their data in "
+         "DIR; reuse DIR to resume", flags.path, metavar="DIR"),
+    Flag("--max-restarts", "maximum number of worker restarts in the entire job",
          flags.integer(0, 1_000_000), 3, "N"),
-    Flag("--session-dir", "where session files are kept, one a rank; the same folder makes the next job take its ranks "
-         "over from this one at once [a temporary one, or under --local-servers]", flags.path, metavar="DIR"),
-    Flag("--log-dir", "output goes to rankN.log there, appended, and not to the terminal", flags.path,
+    Flag("--session-dir", "directory for the workers' session files; reuse it so that the next job gets its ranks "
+         "immediately [a temporary directory, or under --local-servers]", flags.path, metavar="DIR"),
+    Flag("--log-dir", "append each worker's output to rankN.log in this directory instead of printing it", flags.path,
          metavar="DIR"),
-    Flag("--grace", "seconds that workers have to end once they are told to", flags.number(0, 86_400), 10.0, "SECONDS"),
+    Flag("--grace", "time between the stop signal and SIGKILL", flags.number(0, 86_400), 10.0, "SECONDS"),
 )  # fmt: skip
 REMOTE_FLAGS = (flags.SERVERS, *flags.TLS)
 """These describe an existing cluster, so they conflict with --local-servers."""
@@ -108,13 +108,14 @@ def run(values: flags.Values, problems: list[str]) -> int:
         try:
             return Job(plan, sys.stdout.buffer, sys.stderr.buffer, say, supervise).run()
         except BrokenPipeError:
-            hint = "its workers were killed; --log-dir keeps output without a reader"
-            raise CommandError("nobody reads the output any more", hint) from None
+            hint = "the workers were killed; use --log-dir to write their output to files"
+            raise CommandError("standard output was closed", hint) from None
         except OSError as error:
             if error.filename != command[0]:
                 raise
             raise UsageProblems(
-                [f"command '{escape(command[0])}': {error.strerror}"], "a script needs its interpreter: python train.py"
+                [f"command '{escape(command[0])}': {error.strerror}"],
+                "put the interpreter before the script: python train.py",
             ) from error
 
 
@@ -125,7 +126,7 @@ def folder(path: str, flag: str) -> Path:
 
 def _not_a_program(word: str) -> str:
     if Path(word).is_file():
-        return f", for the file is not executable; try: python {escape(word)}"
+        return f", because the file is not executable; try: python {escape(word)}"
     return " on PATH"
 
 

@@ -40,6 +40,9 @@ def line(workers: int, gpus: int) -> str | None:
         return None
     if workers > gpus:
         several = "s" if gpus > 1 else ""
-        return f"{workers} workers share {gpus} GPU{several}: rank R has GPU R % {gpus}; -n {gpus} gives each its own"
+        return (
+            f"{workers} workers share {gpus} GPU{several}: rank R uses GPU R % {gpus}; use -n {gpus} for one worker "
+            "per GPU"
+        )
     last = "" if workers == 1 else f" to {workers - 1}"
     return f"GPU 0{last} of {gpus} for rank 0{last}, by LOCAL_RANK"

@@ -111,13 +111,13 @@ class Job:
                 for rank in range(self._plan.workers):
                     self._start(rank)
                 pids = ", ".join(str(worker.process.pid) for worker in self._workers.values())
-                self._say(f"{self._plan.workers} workers, processes {pids}")
+                self._say(f"started {_workers(self._plan.workers)}, pid {pids}")
                 if self._plan.gpus is not None:
                     self._say(self._plan.gpus)
                 while self._workers:
                     if not self._supervise() and self._code is None:
                         self._code = codes.UNREACHABLE
-                        self._say(f"a majority of the servers is down: stopping {len(self._workers)} workers")
+                        self._say(f"a majority of the servers is down: stopping {_workers(len(self._workers))}")
                         self._stop(signal.SIGTERM)
                     self._wait()
                     self._pass_on()
@@ -187,8 +187,8 @@ class Job:
                 continue
             if self._code is None:
                 self._code = 128 + number
-                hint = ", once more kills them" if number == signal.SIGINT else ""
-                self._say(f"{number.name}: passed on to {len(self._workers)} workers{hint}")
+                hint = "; press Ctrl-C again to kill" if number == signal.SIGINT else ""
+                self._say(f"{number.name}: forwarded to {_workers(len(self._workers))}{hint}")
             self._stop(number)
 
     def _stop(self, number: signal.Signals) -> None:
@@ -242,8 +242,8 @@ class Job:
             self._say(f"{how}: restart {made + 1} of {self._plan.max_restarts}, process {pid}")
             return
         self._code = 128 - code if code < 0 else code
-        rest = f"stopping {len(self._workers)} others" if self._workers else "nobody else runs"
-        self._say(f"{how}: no restart left of {self._plan.max_restarts}, {rest}")
+        rest = f"stopping {_workers(len(self._workers))}" if self._workers else "no other worker is running"
+        self._say(f"{how}: restart limit of {self._plan.max_restarts} reached, {rest}")
         self._stop(signal.SIGTERM)
 
     def _forget(self, worker: _Worker) -> None:
@@ -335,9 +335,13 @@ class _Worker:
             pipe.close()
 
 
+def _workers(count: int) -> str:
+    return f"{count} worker{'s' * (count != 1)}"
+
+
 def how_it_ended(code: int) -> str:
     """Describe an exit status, which is negative for a signal."""
-    return f"was killed by {_signal_name(-code)}" if code < 0 else f"ended with code {code}"
+    return f"was killed by {_signal_name(-code)}" if code < 0 else f"exited with code {code}"
 
 
 def _signal_name(number: int) -> str:

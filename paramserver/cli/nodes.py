@@ -28,7 +28,7 @@ def _list(values: flags.Values) -> int:
         return codes.OK
     rows = [
         (str(node.node), escape(node.address), answers(node), escape(node.state), str(node.replicas),
-         str(node.leads), escape(node.node_uuid)[:12], "" if node.knows_directory else "not told yet")
+         str(node.leads), escape(node.node_uuid)[:12], "" if node.knows_directory else "not notified yet")
         for node in view.nodes
     ]  # fmt: skip
     print("\n".join(listing(("node", "address", "answers", "state", "replicas", "leads", "folder", "note"), rows)))
@@ -83,7 +83,9 @@ def _replace(values: flags.Values) -> int:
 def _check_replace(values: flags.Values, problems: list[str]) -> None:
     new = values["NEW"]
     if new is not None and new[0] == values["OLD"] and not new[1]:
-        problems.append(f"NEW '{new[0]}': the same number needs the address of its new folder: {new[0]}=host:port")
+        problems.append(
+            f"NEW '{new[0]}': to reuse a node number, give the address of the restarted server: {new[0]}=host:port"
+        )
 
 
 def _drain(values: flags.Values) -> int:
@@ -109,33 +111,37 @@ def _check_drain(values: flags.Values, problems: list[str]) -> None:
 
 
 LIST = Verb(
-    "List the nodes: address, whether they answer, state, replicas and leaderships.",
+    "List the nodes with their address, reachability, state, replicas and the groups that they lead.",
     f"example:\n  paramserver node list {SOME}\n",
     LOOKING,
     "node list",
     _list,
 )
 ADD = Verb(
-    "Admit a server that was started with --join and waits. It holds nothing until replicas are moved to it.",
+    "Admit a server that was started with --join. It holds no data until you move replicas to it.",
     f"example:\n  paramserver node add 4=127.0.0.1:7104 {SOME}\n",
-    (Flag("NODE", "its number and address: 4=host:port", node_at, metavar="N=HOST:PORT", required=True), *CHANGING),
+    (
+        Flag("NODE", "the node's number and address: 4=host:port", node_at, metavar="N=HOST:PORT", required=True),
+        *CHANGING,
+    ),
     "node add",
     _add,
 )
 REMOVE = Verb(
-    "Take a node out for ever. Refused while it holds replicas: drain or replace it first.",
+    "Remove a node permanently. Drain or replace it first: a node that holds replicas cannot be removed.",
     f"example:\n  paramserver node remove 3 {SOME}\n",
-    (Flag("NODE", "its number", node_number, metavar="N", required=True), *CHANGING),
+    (Flag("NODE", "the node number", node_number, metavar="N", required=True), *CHANGING),
     "node remove",
     _remove,
 )
 REPLACE = Verb(
-    "Give all replicas of a node, dead or alive, to another, and take the first one out. With the same number twice:\n"
-    "the node comes back with an empty folder.",
+    "Move all replicas of a node, dead or alive, to another node, and remove the old node. To reuse the number for a "
+    "server with an empty data directory, give it twice.",
     f"examples:\n  paramserver node replace 3 4 {SOME}\n  paramserver node replace 3 3=127.0.0.1:7103 {SOME}\n",
     (
-        Flag("OLD", "the node to leave", node_number, metavar="OLD", required=True),
-        Flag("NEW", "the node to take its place: 4, or 4=host:port where it waits", node_or_new, metavar="NEW",
+        Flag("OLD", "the node to replace", node_number, metavar="OLD", required=True),
+        Flag("NEW", "the replacement: 4, or 4=host:port for a server that is waiting to be admitted",
+             node_or_new, metavar="NEW",
              required=True),
         *CHANGING,
     ),
@@ -144,12 +150,12 @@ REPLACE = Verb(
     _check_replace,
 )  # fmt: skip
 DRAIN = Verb(
-    "Move leaderships and replicas of a node to others. It stays empty until --undo.",
+    "Move a node's leaderships and replicas to other nodes. The node stays empty until --undo.",
     f"examples:\n  paramserver node drain 3 {SOME} --dry-run\n  paramserver node drain 3 {SOME} --leaders-only\n",
     (
-        Flag("NODE", "its number", node_number, metavar="N", required=True),
-        Flag("--leaders-only", "its replicas stay; others lead"),
-        Flag("--undo", "it may get replicas and leaderships again; moves under way are given up"),
+        Flag("NODE", "the node number", node_number, metavar="N", required=True),
+        Flag("--leaders-only", "move only leaderships, and keep the replicas"),
+        Flag("--undo", "let the node hold replicas and lead again, and cancel pending moves"),
         *CHANGING,
     ),
     "node drain",

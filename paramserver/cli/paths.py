@@ -19,8 +19,8 @@ def not_empty(path: Path, flag: str) -> list[str]:
     """Problems, if `path` is neither new nor an empty folder. Makes nothing."""
     try:
         if path.is_dir():
-            return [f"{flag} {path}: exists and is not an empty folder"] if any(path.iterdir()) else []
-        return [f"{flag} {path}: is a file, and a folder is expected"] if path.exists() else []
+            return [f"{flag} {path}: exists and is not an empty directory"] if any(path.iterdir()) else []
+        return [f"{flag} {path}: is a file, expected a directory"] if path.exists() else []
     except OSError as error:
         return [f"{flag} {path}: {error.strerror}"]
 
@@ -28,7 +28,7 @@ def not_empty(path: Path, flag: str) -> list[str]:
 def no_folder(path: Path, flag: str) -> list[str]:
     """Problems, if a file stands where this folder is to be, or on the way to it. Makes nothing."""
     file = next((one for one in (path, *path.parents) if os.path.isfile(one)), None)
-    return [] if file is None else [f"{flag} {file}: is a file, and a folder is expected"]
+    return [] if file is None else [f"{flag} {file}: is a file, expected a directory"]
 
 
 def made(path: Path, called: str, mode: int = 0o777) -> Path:
@@ -38,8 +38,8 @@ def made(path: Path, called: str, mode: int = 0o777) -> Path:
         path.mkdir(parents=True, exist_ok=True, mode=mode)
         tempfile.TemporaryFile(dir=path).close()
     except OSError as error:
-        cause = "is a file, and a folder is expected" if path.is_file() else error.strerror
-        hint = "name a folder that can be made and written to; nothing was started"
+        cause = "is a file, expected a directory" if path.is_file() else error.strerror
+        hint = "choose a writable directory; nothing was started"
         raise UsageProblems([f"{called}: {cause}"], hint) from None
     return path
 
@@ -50,5 +50,5 @@ def writing(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        hint = "name a file that can be written, on a disk with room"
+        hint = "choose a writable file on a disk with free space"
         raise CommandError(f"{path}: {error.strerror}", hint, code=codes.USAGE) from None

@@ -39,7 +39,8 @@ class Recorder:
                 os.write(self._file, line.encode())
             except OSError as error:
                 raise CommandError(
-                    f"--record {self._path}: {error.strerror}", "make room, then start it again with the same flags"
+                    f"--record {self._path}: {error.strerror}",
+                    "free disk space, then restart the worker with the same flags",
                 ) from None
 
     def close(self) -> None:

@@ -25,7 +25,7 @@ def from_environment(flags: Sequence[Flag], environment: Mapping[str, str] = os.
     for flag in flags:
         name = flag.environment or PREFIX + flag.key.upper()
         if text := environment.get(name, "").strip():
-            found[flag.key] = Told(text, name, " of the environment")
+            found[flag.key] = Told(text, name, " in the environment")
     return found
 
 
@@ -39,13 +39,13 @@ def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, Told], list[s
     try:
         text = read_text(path, BYTES_MAX)
     except TextFileError as error:
-        raise UsageProblems([f"--config {path}: {error}"], "it is a text file in TOML") from None
+        raise UsageProblems([f"--config {path}: {error}"], "pass a text file in TOML format") from None
     try:
         keys = tomllib.loads(text)
     except RecursionError:
-        raise UsageProblems([f"--config {path}: nested too deep"], "no key of it holds more than one table") from None
+        raise UsageProblems([f"--config {path}: nested too deeply"], "a value may be at most one table deep") from None
     except tomllib.TOMLDecodeError as error:
-        hint = 'a line is KEY = VALUE, text in quotes: data-dir = "data/1"'
+        hint = 'write each line as KEY = VALUE, with strings in quotes: data-dir = "data/1"'
         raise UsageProblems([f"--config {path}: {error}{typeset(text)}"], hint) from None
     known = {flag.key: flag for flag in flags}
     found: dict[str, Told] = {}
@@ -54,11 +54,11 @@ def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, Told], list[s
         key = name.replace("-", "_")
         if key not in known:
             near = did_you_mean(name.replace("_", "-"), [flag.name.removeprefix("--") for flag in flags])
-            problems.append(f"unknown key {escape(name)} of {path}{near}")
+            problems.append(f"unknown key {escape(name)} in {path}{near}")
         elif key in found:
-            problems.append(f"key {escape(name)} of {path} stands there twice, with - and with _")
+            problems.append(f"key {escape(name)} appears twice in {path}, with - and with _")
         else:
-            found[key] = Told(_text(value), name, f" of {path}")
+            found[key] = Told(_text(value), name, f" in {path}")
     return found, problems
 
 

@@ -163,7 +163,7 @@ def _panel(facts: Facts) -> Any:
     done = f"{bar(facts, BAR_WIDTH)} {facts.step}/{facts.steps}" if facts.steps else str(facts.step)
     grid.add_row(facts.unit, Text(f"{done}{rate}"))
     if facts.loss is not None:
-        accuracy = "" if facts.accuracy is None else f"   accuracy {facts.accuracy:.2%} on images not trained on"
+        accuracy = "" if facts.accuracy is None else f"   accuracy {facts.accuracy:.2%} on held-out images"
         grid.add_row("loss", Text(f"{facts.loss:.4f}{accuracy}"))
     if facts.servers:
         grid.add_row("servers", Text("   ".join(map(escape, facts.servers))))

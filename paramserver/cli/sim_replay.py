@@ -12,14 +12,14 @@ from paramserver.cli import blas, codes, flags
 from paramserver.cli.flags import Flag
 from paramserver.cli.sim_run import KINDS, NODES_MAX, SEED_MAX
 
-DESCRIPTION = "Run one seed of the simulator again: the same faults, the same events, the same verdict."
+DESCRIPTION = "Replay one seed of the deterministic simulator, with the same faults, events and result."
 EPILOG = "example:\n  paramserver sim replay 17 --trace\n"
 FLAGS = (
     Flag("SEED", "the seed", flags.integer(0, SEED_MAX), required=True),
-    Flag("--trace", "the last lines of what happened, also when all was well"),
-    Flag("--shrink", "if it fails, look for a smaller case that fails alike"),
-    Flag("--nodes", "nodes of the cluster; drawn by the seed if not given", flags.integer(1, NODES_MAX)),
-    Flag("--kind", "what to simulate: all (the seed decides), " + ", ".join(KINDS[1:]), flags.choice(*KINDS), "all"),
+    Flag("--trace", "print the last events even if the run passes"),
+    Flag("--shrink", "on failure, search for a smaller case with the same failure"),
+    Flag("--nodes", "number of nodes [chosen by the seed]", flags.integer(1, NODES_MAX)),
+    Flag("--kind", "what to simulate: all (chosen by the seed), " + ", ".join(KINDS[1:]), flags.choice(*KINDS), "all"),
 )
 
 

@@ -34,28 +34,27 @@ def seed_range(text: str) -> range:
     first, colon, below = text.partition(":")
     whole = first.isascii() and first.isdigit() and below.isascii() and below.isdigit()
     if not colon or not whole or len(text) > 40 or int(below) > SEED_MAX:
-        raise ValueError("expected A:B with whole numbers 0 <= A < B, such as 0:200 for seeds 0 to 199")
+        raise ValueError("expected A:B with integers 0 <= A < B, such as 0:200 for seeds 0 to 199")
     if int(first) >= int(below):
-        raise ValueError("no seed lies in that range; A:B means A up to, and without, B")
+        raise ValueError("the range is empty; A:B includes A and excludes B")
     if int(below) - int(first) > SEEDS_MAX:
         raise ValueError(f"at most {SEEDS_MAX} seeds at a time")
     return range(int(first), int(below))
 
 
-DESCRIPTION = "Run whole simulated clusters, one a seed, under faults that the seed draws, and check them."
+DESCRIPTION = "Simulate one cluster per seed under random faults, and check its invariants."
 EPILOG = (
-    "Of sixteen seeds two train a model, one runs the whole system, one the whole system while replicas move, one\n"
-    "while the model is saved, loaded and deleted, and eleven are clients of a ledger, a register and a counter: five\n"
-    "of these while members of groups change.\n\n"
-    "example:\n  paramserver sim run --seeds 0:200 --json\n"
+    "Of every sixteen seeds, two train a model, one runs the entire system, one also moves replicas, and one saves, "
+    "loads and deletes the model. Eleven run clients of a ledger, a register and a counter, five of them during "
+    "membership changes.\n\nexample:\n  paramserver sim run --seeds 0:200 --json\n"
 )
 FLAGS = (
-    Flag("--seeds", "seeds to run, A up to and without B", seed_range, metavar="A:B", required=True),
-    Flag("--nodes", "nodes of every cluster; drawn by the seed if not given", flags.integer(1, NODES_MAX)),
+    Flag("--seeds", "seeds to run, from A up to but excluding B", seed_range, metavar="A:B", required=True),
+    Flag("--nodes", "number of nodes [chosen by the seed]", flags.integer(1, NODES_MAX)),
     Flag("--kind", "what to simulate: " + ", ".join(KINDS), flags.choice(*KINDS), "all"),
-    Flag("--jobs", "processes to run seeds in", flags.integer(1, JOBS_MAX), 1),
-    Flag("--no-shrink", "show failing seeds as they are"),
-    Flag("--json", "nothing on standard output but one JSON object"),
+    Flag("--jobs", "number of parallel processes", flags.integer(1, JOBS_MAX), 1),
+    Flag("--no-shrink", "do not shrink failing cases"),
+    Flag("--json", "print only one JSON object to standard output"),
 )
 
 
@@ -96,7 +95,7 @@ class Progress:
             rate = totals.seeds / max(now_s - self._began_s, 0.001)
             left_s = (self._seeds - totals.seeds) / max(rate, 0.001)
             failed = f", {len(totals.failed)} failed" if totals.failed else ""
-            _say(f"{totals.seeds} of {self._seeds} seeds, {rate:.1f} a second, {left_s:.0f} s left{failed}")
+            _say(f"{totals.seeds} of {self._seeds} seeds, {rate:.1f} per second, {left_s:.0f} s left{failed}")
 
     def end(self, totals: Totals, interrupted: bool) -> None:
         if interrupted:
@@ -113,7 +112,7 @@ def _explain(totals: Totals, kind: str, nodes: int | None) -> bool:
 
     try:
         for report in sorted(totals.failed, key=lambda failed: failed.seed)[:FAILURES_SHOWN]:
-            _say(f"seed {report.seed}: looking for a smaller case that fails alike")
+            _say(f"seed {report.seed}: searching for a smaller case with the same failure")
             shrunk = campaign.shrink_one(report.seed, report, kind=kind, nodes=nodes)
             _say(f"{shrunk.report.text()}\n\nafter {shrunk.runs} runs, shrunk to:\n{shrunk.case.describe()}")
     except KeyboardInterrupt:
@@ -124,11 +123,11 @@ def _explain(totals: Totals, kind: str, nodes: int | None) -> bool:
 def _show(totals: Totals, wall_s: float) -> None:
     seconds = totals.simulated_ms / 1000
     print(
-        f"{totals.seeds} seeds in {wall_s:.1f} s: {totals.events} events, {totals.operations_checked} answers checked"
+        f"{totals.seeds} seeds in {wall_s:.1f} s: {totals.events} events, {totals.operations_checked} responses checked"
     )
     print(f"{seconds / 60:.1f} simulated minutes, {seconds / max(wall_s, 0.001):.1f} times real time")
     for name, count in sorted(totals.faults.items()):
         print(f"  {count:8}  {name}")
     if totals.failed:
         print("failed: " + " ".join(str(seed) for seed in sorted(report.seed for report in totals.failed)))
-        print("paramserver sim replay SEED shows a run again")
+        print("run paramserver sim replay SEED to reproduce a failure")

@@ -23,16 +23,13 @@ if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
     from paramserver.admin.status import Answer, BlockSnapshot, GroupSnapshot, NodeSnapshot, RankSnapshot, Unreachable
 
-DESCRIPTION = (
-    "Show nodes, groups, leaders, terms, commit and applied index, bytes and load, block versions, and whether digests "
-    "are equal."
-)
+DESCRIPTION = "Show the cluster's nodes, groups, replicas, models and load, and whether the replicas' digests match."
 EPILOG = "example:\n  paramserver status --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103\n"
 FLAGS = (
     flags.SERVERS,
-    Flag("--blocks", "also a line for every block on every replica, with version and digest"),
-    Flag("--json", "one JSON object instead of tables"),
-    Flag("--timeout", "seconds to wait for a node", flags.number(0.05, 600), 2.0, "SECONDS"),
+    Flag("--blocks", "also print the version and digest of every block on every replica"),
+    Flag("--json", "print one JSON object"),
+    Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
 )
 CATALOGUE_GROUP = 0
 SURVEY_S = 1.5
@@ -162,13 +159,13 @@ def _members(
         known = [state for node in nodes for state in node.groups if state.group == group and state.members]
         best = max(known, key=lambda state: (state.leads, state.term, state.configuration_index))
         by_role = {role: [one.node for one in best.members if one.role == role] for role in ROLES_SHOWN}
-        joint = [f"node {node} enters" for node in by_role["incoming"]]
-        joint += [f"node {node} leaves" for node in by_role["outgoing"]]
+        joint = [f"node {node} joining" for node in by_role["incoming"]]
+        joint += [f"node {node} leaving" for node in by_role["outgoing"]]
         rows.append((str(group), str(leaders.get(group) or "none"), _listed(by_role["voter"]),
                      _listed(by_role["learner"]), ", ".join(joint) or ("yes" if best.joint else "-")))  # fmt: skip
     out = ["", *table(("group", "leader", "voters", "learners", "joint"), rows, width)] if rows else []
     if view is None:
-        return [*out, "group 0 has no leader that answers: what is being moved is not known"]
+        return [*out, "group 0 has no reachable leader, so pending moves are unknown"]
     return out + underway(view)
 
 
@@ -202,7 +199,7 @@ def _node(answer: NodeSnapshot | Unreachable, view: ClusterView | None = None) -
         answer.state, escape(answer.state)
     )
     if damaged:
-        state += f", {damaged} replica{'s' if damaged > 1 else ''} not well"
+        state += f", {damaged} unhealthy replica{'s' if damaged > 1 else ''}"
     if answer.disk_full:
         state += ", DISK FULL"
     if known is not None and known.node_uuid == answer.node_uuid and known.state in ("draining", "no leaders"):

@@ -140,7 +140,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
         problems.append(f"--optimizer {values['optimizer']}: {error}{near}")
     elastic, given = values["elastic"], values.given
     if not elastic and (least := values["min_workers"] or 1) > 1:
-        problems.append(f"--min-workers {least} is for --elastic: otherwise a step waits for all ranks")
+        problems.append(f"--min-workers {least} needs --elastic; without it, a step waits for all ranks")
     config = TrainConfig(
         # Flags that could not be read are a problem already; the rest is checked all the same.
         servers=",".join(values["servers"] or ("127.0.0.1:1",)),
@@ -174,7 +174,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
         f"--{problem}" if problem.startswith(("rank ", "ranks ")) else problem for problem in config.validate()
     ]
     if values["data"] == digits.NAME and not digits.installed():
-        problems.append("the digits come with scikit-learn, which is not installed: pip install 'paramserver[demo]'")
+        problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
     return config
 
 
@@ -205,7 +205,7 @@ def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
         print(line, file=stream)
     rate = (result.step - result.first_step) / result.seconds if result.seconds > 0 else 0.0
     made = f"{result.step} steps ({result.first_step} before this start), {rate:.1f} steps/s"
-    claim = "" if result.bit_identical_claimed else "  bit-identical: not claimed on this device"
+    claim = "" if result.bit_identical_claimed else "  bit-identical: not guaranteed on this device"
     print(f"done: {made}  accuracy {result.accuracy:.2%}  digest {result.digest}{claim}", file=stream, flush=True)
 
 
@@ -232,10 +232,10 @@ def command_error(error: ParameterServerError) -> CommandError:
     from paramserver.worker import errors
 
     if isinstance(error, errors.Unavailable | errors.DeadlineExceeded):
-        hint = error.hint or "paramserver status --servers ... shows what the servers are doing"
+        hint = error.hint or "run paramserver status to check the servers"
         return CommandError(error.cause, hint, code=codes.UNREACHABLE)
     if isinstance(error, errors.SpecMismatch):
-        hint = "give the flags that this model was begun with, or begin another one: --model-name NAME"
+        hint = "use the flags that this model was created with, or create another model with --model-name NAME"
         return CommandError(error.cause, hint, code=codes.USAGE)
     usage = errors.InvalidArgument | errors.SessionFileError | errors.RankTaken
     if isinstance(error, usage):
@@ -274,7 +274,7 @@ class Teller:
                     f"{event.classes} classes; digest {event.digest[:8]}"
                 )
                 for line in event.bad_rows:
-                    self._shown.event(f"left out: {line}", strong=True)
+                    self._shown.event(f"skipped: {line}", strong=True)
             case events.Connected():
                 nodes = ", ".join(f"{node} at {address}" for node, address in sorted(event.nodes.items()))
                 self._shown.event(f"cluster {event.cluster}: nodes {nodes}")
@@ -282,10 +282,10 @@ class Teller:
                 self._shown.event(f"gradients with {event.device} ({event.hardware}){session}")
             case events.Started():
                 self._step, self._rank = event.first_step, event.rank
-                again = f", going on at step {event.first_step}" if event.first_step else ""
+                again = f", resuming at step {event.first_step}" if event.first_step else ""
                 self._shown.event(
-                    f"rank {event.rank} of {event.ranks} is held: {event.parameters} parameters, "
-                    f"{event.steps} steps{again}"
+                    f"rank {event.rank} of {event.ranks} acquired: {event.parameters} parameters, {event.steps} "
+                    f"steps{again}"
                 )
                 if event.first_step >= event.steps:
                     servers = self._config.servers.split(",")
@@ -297,10 +297,10 @@ class Teller:
                 self._times.append(event.time_s)
             case events.Waiting():
                 self._waiting = event.why
-                self._shown.event(f"step {event.step} waits ({event.waited_s:.1f} s): {event.why}", strong=True)
+                self._shown.event(f"step {event.step} is waiting ({event.waited_s:.1f} s): {event.why}", strong=True)
             case events.Resumed():
                 self._waiting = ""
-                self._shown.event(f"step {event.step} goes on after {event.waited_s:.1f} s")
+                self._shown.event(f"step {event.step} resumed after {event.waited_s:.1f} s")
             case events.LeaderChanged():
                 who = f"node {event.node}" if event.node else f"the server at {event.address}"
                 self._leaders[event.group] = who

@@ -56,8 +56,8 @@ class DemoOptions:
         if self.margin < 1:
             problems.append(f"--margin {self.margin}: expected at least 1")
         if self.steps < 5 * self.margin:
-            problems.append(f"--steps {self.steps}: two faults with {self.margin} steps before and after each need "
-                            f"at least {5 * self.margin}")  # fmt: skip
+            problems.append(f"--steps {self.steps}: expected at least {5 * self.margin}, to leave {self.margin} "
+            "steps before and after each of the two failures")  # fmt: skip
         if not 0 <= self.accuracy_min <= 1:
             problems.append(f"--accuracy-min {self.accuracy_min}: expected a number from 0 to 1")
         return problems
@@ -205,18 +205,18 @@ def _inject(watch: _Watch, plan: Plan) -> tuple[Fault, ...]:
     cluster = watch.cluster
     watch.until_step(plan.kill_leader)
     group, leader = watch.data_leader()
-    watch.say(f"kill -9 of server {leader}, a leader: updates went through it")
+    watch.say(f"kill -9 of server {leader}, a leader that is handling updates")
     killed_s = cluster.kill(leader)
     watch.until_new_leader(group, leader)
     # On a busy machine the kill may come late: some steps must still be made without that server.
     watch.until_step(max(plan.restart_server, watch.steps_now() + 2))
-    watch.say(f"server {leader} is started again")
+    watch.say(f"restarting server {leader}")
     restarted_s = time.monotonic()
     cluster.start_server(leader, wait=False)
 
     watch.until_step(plan.kill_worker)
     rank = WORKERS - 1
-    watch.say(f"kill -9 of worker {rank}; its command is run again at once")
+    watch.say(f"kill -9 of worker {rank}; restarting it with the same command")
     worker_killed_s, worker_restarted_s = watch.restart_worker(rank)
     return (
         Fault(KILL_LEADER, leader, group, killed_s, restarted_s, until_s=restarted_s),
@@ -293,7 +293,7 @@ class _Watch:
             if not self._look():
                 raise LabError(
                     f"training ended at step {self.step}, before step {step}",
-                    "was there an earlier run in this folder?",
+                    "use a directory without data from an earlier run",
                 )
 
     def until_ended(self) -> None:
@@ -323,7 +323,7 @@ class _Watch:
         """Read new events, show them, and wait a moment. Returns False when all workers have ended."""
         if self._patience.over:
             raise DeadlinePassed(
-                f"training stands at step {self.step} of {self._options.steps} after {self._options.timeout_s:g} s",
+                f"timed out at step {self.step} of {self._options.steps} after {self._options.timeout_s:g} s",
                 f"logs are in {self.cluster.folder}",
             )
         running = any(rank.process.running for rank in self._ranks.values())
@@ -332,8 +332,8 @@ class _Watch:
         for rank in self._ranks.values():
             if rank.process.code not in (None, 0):
                 raise LabError(
-                    f"{rank.process.name} ended with {rank.process.code}",
-                    f"log {rank.process.log}; its last words:\n{rank.process.last_words()}",
+                    f"{rank.process.name} exited with code {rank.process.code}",
+                    f"last lines of {rank.process.log}:\n{rank.process.last_words()}",
                 )
         now = time.monotonic()
         if now - self._leaders_asked_s > LEADERS_EVERY_S:
@@ -364,7 +364,7 @@ class _Watch:
         for number, rank in self._ranks.items():
             if number != waiting and (rank.restarting or rank.step < 0):
                 return f"worker {number}, which is starting"
-        return "a new leader" if self._down() else "an answer"
+        return "a new leader" if self._down() else "a response"
 
     def _down(self) -> tuple[int, ...]:
         return tuple(node for node, server in self.cluster.servers.items() if not server.running)

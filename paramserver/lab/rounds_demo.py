@@ -138,7 +138,7 @@ class _Run:
         for _ in range(2):
             self._start()
         self._until(lambda: all(one.counted for one in self._workers.values()), "the first rounds")
-        self._say(f"both train, and exchange what changed only every {LOCAL_STEPS} steps")
+        self._say(f"both workers train and synchronize every {LOCAL_STEPS} steps")
         self._some_rounds()
         self._comes()
         self._loses_a_server()
@@ -161,10 +161,10 @@ class _Run:
 
     def _comes(self) -> None:
         worker = self._start()
-        self._say(f"worker {worker.number} is started, as if a machine had become free")
-        self._until(lambda: worker.counted, f"worker {worker.number} to take part")
+        self._say(f"starting worker {worker.number}, as if a machine had become available")
+        self._until(lambda: worker.counted, f"worker {worker.number} to join")
         self._happens("worker_comes", worker.number)
-        self._say(f"worker {worker.number} takes part")
+        self._say(f"worker {worker.number} joined")
         self._some_rounds()
 
     def _dies(self, number: int) -> None:
@@ -172,7 +172,7 @@ class _Run:
         self._happens("worker_killed", number)
         worker.gone = "killed"
         worker.process.kill()
-        self._say(f"kill -9 of worker {number}, which does not come back")
+        self._say(f"kill -9 of worker {number}, which is not restarted")
         self._some_rounds()
 
     def _leaves(self, number: int) -> None:
@@ -185,17 +185,17 @@ class _Run:
     def _leave(self, worker: _Worker) -> None:
         worker.gone = "left"
         if code := worker.process.terminate(self._options.timeout_s):
-            hint = f"log {worker.process.log}; its last words:\n{worker.process.last_words()}"
-            raise LabError(f"worker {worker.number} ended with {code}", hint)
+            hint = f"last lines of {worker.process.log}:\n{worker.process.last_words()}"
+            raise LabError(f"worker {worker.number} exited with code {code}", hint)
 
     def _loses_a_server(self) -> None:
         leader = self._cluster.leader_of(0)
         self._happens("server_killed", leader)
         self._cluster.kill(leader)
-        self._say(f"kill -9 of server {leader}, the one that says who takes part")
+        self._say(f"kill -9 of server {leader}, which coordinates the rounds")
         self._some_rounds()
         self._cluster.start_server(leader, wait=False)
-        self._say(f"server {leader} is started again")
+        self._say(f"restarting server {leader}")
 
     def _happens(self, what: str, number: int) -> None:
         self._happened.append((what, number, self._round, time.monotonic()))
@@ -218,7 +218,7 @@ class _Run:
         while not condition():
             if self._patience.over:
                 raise DeadlinePassed(
-                    f"waited for {what}, until {self._options.timeout_s:g} s were over",
+                    f"timed out after {self._options.timeout_s:g} s waiting for {what}",
                     f"logs are in {self._cluster.folder}",
                 )
             self._look()
@@ -233,8 +233,8 @@ class _Run:
                     ended_s = self._ended.get(worker.last["round"], worker.last["time"])
                     self._ended[worker.last["round"]] = min(ended_s, worker.last["time"])
             if not worker.gone and not worker.process.running:
-                hint = f"log {worker.process.log}; its last words:\n{worker.process.last_words()}"
-                raise LabError(f"worker {worker.number} ended with {worker.process.code}", hint)
+                hint = f"last lines of {worker.process.log}:\n{worker.process.last_words()}"
+                raise LabError(f"worker {worker.number} exited with code {worker.process.code}", hint)
         if not (newest := self._newest):
             return
         times = [at for at in self._ended.values() if at > time.monotonic() - 5.0]
@@ -263,22 +263,22 @@ class _Run:
             if not worker.gone:
                 self._leave(worker)
         self._look()
-        self._reporter.event(f"all have left after round {self._round}")
+        self._reporter.event(f"all workers left after round {self._round}")
         listed = self._cluster.command("model", "rounds", MODEL, "--json")
         if listed.returncode:
             raise LabError("the rounds could not be listed", listed.stderr.strip())
         file = self._cluster.folder / "rounds.json"
         file.write_text(listed.stdout)
-        self._reporter.event("the same training again, without servers, from the list of who took part")
+        self._reporter.event("replaying the recorded rounds without servers")
         replaying = self._cluster.start_child("replay", self._program("--replay", str(file)), ONE_THREAD)
         if replaying.wait(max(1.0, self._patience.left_s)):
-            raise LabError("the training could not be made again", replaying.last_words())
+            raise LabError("the replay failed", replaying.last_words())
         again = json.loads(replaying.output().splitlines()[-1])
         self._cluster.await_ready(self._cluster.servers)  # the one that was killed may still be reading its log
         on_servers = _digests(read_final(self._cluster, MODEL, self._round))
         accuracy = self._newest["accuracy"]
         problems = [
-            f"server {node} has weights {digest}, the list of rounds gives {again['digest']}"
+            f"server {node} has weights {digest}, but the replay gives {again['digest']}"
             for node, digest in on_servers.items()
             if digest != again["digest"]
         ]

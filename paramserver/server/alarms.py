@@ -47,16 +47,16 @@ class Alarms:
         for group, hosted in self._groups.hosted.items():
             status = hosted.handle.status()
             if status.problem:
-                lines.append(f"group {group} does not run on node {self._config.node}: {status.problem}")
+                lines.append(f"group {group} is not running on node {self._config.node}: {status.problem}")
             elif status.distrusted:
                 lines.append(
-                    f"group {group}'s replica on node {self._config.node} has a wrong state, and is rebuilt; until "
+                    f"group {group}'s replica on node {self._config.node} has diverged and is being rebuilt; until "
                     f"then it neither leads nor serves: {status.distrusted}"
                 )
             elif status.core is not None and status.core.forgetful:
                 lines.append(
-                    f"group {group}'s replica on node {self._config.node} lost some of what it had on disk, and is "
-                    "filled anew; until then it neither votes nor counts"
+                    f"group {group}'s replica on node {self._config.node} lost data on disk and is resynchronizing; "
+                    "until then it does not vote or count toward a quorum"
                 )
         lines += [refusal for _, refusal in sorted(self._introductions.refusals.items())]
         lines += [self._introductions.other_durability(node) for node in sorted(self._introductions.differing)]
@@ -76,17 +76,17 @@ class Alarms:
                 if full:
                     log.error("%s", self._full_disk())
                 else:
-                    log.warning("there is space again in %s: writes go on", self._config.data_dir)
+                    log.warning("%s has free space again: writes resume", self._config.data_dir)
             await asyncio.sleep(LOOK_AT_DISK_S)
 
     def _full_disk(self) -> str:
         return (
-            f"the disk of node {self._config.node} is full: its leaders refuse writes until there is space in "
-            f"{self._config.data_dir}; meanwhile others can lead: {self._way_out()}"
+            f"the disk of node {self._config.node} is full: its leaders reject writes until you free space in "
+            f"{self._config.data_dir}; to let other nodes lead: {self._way_out()}"
         )
 
     def _way_out(self) -> str:
         """Orders to the cluster are writes of group 0."""
         if self._groups.leader(CATALOGUE_GROUP)[0] == self._config.node:
-            return "as this node leads group 0, which can record no order now, stop this server (SIGTERM)"
+            return "stop this server (SIGTERM); it leads group 0, so a drain cannot be recorded"
         return f"paramserver node drain {self._config.node} --leaders-only --servers ..."

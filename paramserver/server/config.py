@@ -165,7 +165,7 @@ class NodeConfig:
         """All problems at once, a line each."""
         problems = [*self._identity_problems(), *self._address_problems()]
         if not self.data_dir:
-            problems.append("data_dir is missing: name the folder where this node keeps its log")
+            problems.append("data_dir is missing: choose a directory for this node's log and snapshots")
         if not LEASE_MS_MIN <= self.lease_ms <= LEASE_MS_MAX:
             problems.append(f"lease_ms is {self.lease_ms}; expected {LEASE_MS_MIN} to {LEASE_MS_MAX}")
         if 0 < self.token_trust_ms < TOKEN_TRUST_MS_MIN:
@@ -247,19 +247,19 @@ class NodeConfig:
         elif self.members and self.node not in self.members and not self.join:
             known = ", ".join(str(node) for node in sorted(self.members))
             problems.append(
-                f"node {self.node} is not in members; they are {known}; a server that comes later names its own "
-                "address with join"
+                f"node {self.node} is not in members, which lists {known}; a server that joins later needs --join "
+                "with its own address"
             )
         if not self.members:
             problems.append("members is missing: 1=host:port,2=host:port,..., the same list on every node")
         elif len(self.members) > NODES_MAX:
-            problems.append(f"members has {len(self.members)} nodes; at most {NODES_MAX} are possible")
+            problems.append(f"members has {len(self.members)} nodes; the limit is {NODES_MAX}")
         odd = [node for node in self.members if not 1 <= node <= NODE_MAX]
         problems += [f"node {node} in members: expected 1 to {NODE_MAX}" for node in odd]
         if not 0 <= self.groups <= GROUPS_MAX:
-            problems.append(f"groups is {self.groups}; expected 1 to {GROUPS_MAX}, or 0 for as many as members")
+            problems.append(f"groups is {self.groups}; expected 1 to {GROUPS_MAX}, or 0 for one per member")
         if len(self.token) > TOKEN_CHARACTERS_MAX:
-            problems.append(f"token has {len(self.token)} characters; at most {TOKEN_CHARACTERS_MAX} are possible")
+            problems.append(f"token has {len(self.token)} characters; the limit is {TOKEN_CHARACTERS_MAX}")
         return problems
 
     def _address_problems(self) -> list[str]:
@@ -288,12 +288,12 @@ class NodeConfig:
             host = split_address(bind)
             if self.fault_injection and bind and (host is None or not is_loopback(host[0])):
                 problems.append(
-                    f"fault_injection is for tests on one machine, and {bind} is not loopback; leave it out"
+                    f"fault_injection is only for tests on one machine, and {bind} is not loopback; remove the flag"
                 )
         if len(os.fsencode(self.fault_injection)) > SOCKET_PATH_BYTES_MAX:
             problems.append(
-                f"fault_injection is {len(os.fsencode(self.fault_injection))} bytes long; "
-                f"the path of a socket has at most {SOCKET_PATH_BYTES_MAX}"
+                f"fault_injection is {len(os.fsencode(self.fault_injection))} bytes long; the limit for a socket "
+                f"path is {SOCKET_PATH_BYTES_MAX}"
             )
         for bind in (self.bind, self.peer_listen, self.lane_listen, self.metrics_listen):
             host = split_address(bind)
@@ -301,12 +301,12 @@ class NodeConfig:
             if host is None or is_loopback(host[0]) or self.allow_remote or secured:
                 continue
             problems.append(
-                f"{bind} is not loopback, and nothing is encrypted or authenticated there; certificates change that "
-                "(paramserver certs create), but for metrics_listen; "
-                "--allow-remote binds it all the same"
+                f"{bind} is not loopback, and traffic would be neither encrypted nor authenticated; use TLS "
+                "(paramserver certs create; it does not cover metrics_listen), or pass --allow-remote on a trusted "
+                "network"
             )
         if self.require_tls and self.tls is None:
-            problems.append("require_tls needs certificates: name them with tls_ca, tls_cert and tls_key")
+            problems.append("require_tls needs certificates: set tls_ca, tls_cert and tls_key")
         return problems
 
     def _time_problems(self) -> list[str]:

@@ -34,11 +34,13 @@ def load(filesystem: FileSystem, folder: str) -> pb.Directory | None:
         raise StorageFailed(f"reading {path}: {error}") from error
     crc, _, content = raw.removeprefix(HEAD).partition(b"\n")
     if not raw.startswith(HEAD) or crc != f"{crc32c(content):08x}".encode():
-        raise UnknownFormat(f"{path} can't be read; remove it: this node asks the others again")
+        raise UnknownFormat(f"cannot read {path}; delete it, and this node fetches its contents from the other nodes")
     try:
         return pb.Directory.FromString(content)
     except DecodeError:
-        raise UnknownFormat(f"{path} can't be read; remove it: this node asks the others again") from None
+        raise UnknownFormat(
+            f"cannot read {path}; delete it, and this node fetches its contents from the other nodes"
+        ) from None
 
 
 def save(filesystem: FileSystem, folder: str, directory: pb.Directory) -> None:

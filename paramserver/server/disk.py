@@ -65,7 +65,7 @@ class Disk:
         try:
             lock = DirectoryLock(folder)
         except OSError as error:
-            raise CannotUse(f"cannot use data folder {folder!r}: {error.strerror}") from None
+            raise CannotUse(f"cannot use data directory {folder!r}: {error.strerror}") from None
         try:
             cluster = cluster_id(config.members, config.token, config.groups)
             directory = load_directory(filesystem, folder)
@@ -82,7 +82,7 @@ class Disk:
             moved = _moved(identity, listed, {} if identity.cluster == cluster else recorded)
             if moved:
                 places = ", ".join(f"{node}={address}" for node, (_, address) in sorted(moved.items()))
-                log.warning("cluster %s goes on at other addresses: %s", identity.cluster.hex(), places)
+                log.warning("cluster %s continues at new addresses: %s", identity.cluster.hex(), places)
             else:
                 identity.take_up(listed)
             wal, recovery = open_log(
@@ -123,13 +123,13 @@ def _moved(identity: NodeIdentity, listed: Listed, recorded: Mapping[NodeId, str
 def _tell_damage(recovery: Recovery) -> None:
     """What was found wrong in the log, and what it costs. Replicas that must not run tell of themselves."""
     hit = {number: group for number, group in sorted(recovery.groups.items()) if group.damage}
-    costs = "" if hit or recovery.damage else "; nothing that counts was lost with it"
+    costs = "" if hit or recovery.damage else "; no needed data was lost"
     for warning in recovery.warnings:
         log.warning("log: %s%s", warning, costs)
     for number, group in hit.items():
         if group.forgetful and not group.hard_state_lost:
             log.warning(
-                "group %d: %s; it neither votes nor serves until its group has filled it again, which goes by itself",
+                "group %d: %s; it neither votes nor serves until its group has resynchronized it, which is automatic",
                 number,
                 group.damage,
             )

@@ -24,7 +24,7 @@ RESERVED = 32
 """Held for the log, for snapshots and for other nodes."""
 OWN = 96
 """What a node has open itself, the reserve included; the rest is for clients."""
-REPAIR = "raise its limit (ulimit -n, LimitNOFILE= of a systemd unit), or have fewer clients connect to it"
+REPAIR = "raise the limit (ulimit -n, or LimitNOFILE= in a systemd unit), or connect fewer clients"
 
 
 def begin(connections_max: int) -> None:
@@ -33,8 +33,8 @@ def begin(connections_max: int) -> None:
     RESERVE.keep(min(RESERVED, allowed // 8))
     if allowed < connections_max + OWN:
         log.warning(
-            "this server may open %d files, its hard limit, so that it serves %d connections of clients at a time "
-            "instead of %d; to raise it: ulimit -Hn, or LimitNOFILE= of a systemd unit",
+            "the hard limit of %d open files allows only %d client connections instead of %d; raise it with ulimit "
+            "-Hn, or LimitNOFILE= in a systemd unit",
             allowed,
             for_clients(connections_max),
             connections_max,
@@ -79,11 +79,11 @@ class OpenFiles:
         idle = connections(self._port) - self._served()
         closed = sever(idle & self._idle)
         if closed:
-            log.warning("closed %d connections on which nothing was asked", closed)
+            log.warning("closed %d unused connections", closed)
         self._idle = idle
 
     def _text(self) -> str:
         return (
-            f"node {self._node} has all {limit()} files and sockets open that it may: its log goes on with some "
-            f"that it keeps, new connections wait, and unused ones are closed; {REPAIR}"
+            f"node {self._node} has reached its limit of {limit()} open files: the log continues with reserved "
+            f"descriptors, new connections wait, and unused ones are closed; {REPAIR}"
         )

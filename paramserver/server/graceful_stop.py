@@ -57,4 +57,4 @@ async def hand_over(
         async with asyncio.timeout(HAND_OVER_S * patience):
             await over.wait()
     except TimeoutError:
-        log.warning("stopping while group%s %s still led here", "s" * (len(waiting) > 1), sorted(waiting))
+        log.warning("stopping while this node still leads group%s %s", "s" * (len(waiting) > 1), sorted(waiting))

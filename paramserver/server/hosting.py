@@ -143,7 +143,9 @@ class Hosting:
         )
         self._groups.hosted[group] = Hosted(group, replica, handle, machine)
         if handle.problem:
-            log.error("group %d does not run here: %s", group, handle.problem.removeprefix(f"group {group}: "))
+            log.error(
+                "group %d is not running on this node: %s", group, handle.problem.removeprefix(f"group {group}: ")
+            )
 
     # --- orders
 
@@ -161,7 +163,10 @@ class Hosting:
                 return
             me = next((node for node in nodes if node.node == self._groups.node), None)
             if me is None or me.node_uuid != self._folder.uuid:
-                raise Refusal(Reason.CONFLICT, f"the directory does not know node {self._groups.node} with its folder")
+                raise Refusal(
+                    Reason.CONFLICT,
+                    f"the cluster's node list does not contain node {self._groups.node} with this data directory",
+                )
             told = pb.Directory(
                 version=version,
                 nodes=[protos.from_node(node) for node in nodes],
@@ -197,7 +202,7 @@ class Hosting:
         try:
             await self._blocking(lambda: self._save(told))
         except StorageFull as error:
-            log.warning("what group 0 tells of nodes is not kept: %s", error)
+            log.warning("cannot store the node list from group 0: %s", error)
 
     async def create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
         await self._once(group, replica, lambda: self._create(group, replica, configuration))
@@ -216,13 +221,15 @@ class Hosting:
             under_way = self._under_way[group] = (what, task)
             task.add_done_callback(lambda done: self._ended(group, done))
         elif under_way[0] != what:
-            raise Refusal(Reason.NOT_READY, "another replica of the group is being made or deleted here", group=group)
+            raise Refusal(
+                Reason.NOT_READY, "another replica of the group is being created or deleted on this node", group=group
+            )
         try:
             async with asyncio.timeout(REPLICA_TIMEOUT_MS / 1000):
                 await asyncio.wait([under_way[1]])
                 under_way[1].result()
         except TimeoutError:
-            message = f"not done within {REPLICA_TIMEOUT_MS} ms; it goes on"
+            message = f"not finished within {REPLICA_TIMEOUT_MS} ms; it continues in the background"
             raise Refusal(Reason.NOT_READY, message, group=group) from None
 
     def _ended(self, group: GroupId, task: asyncio.Task[None]) -> None:
@@ -236,7 +243,9 @@ class Hosting:
             if hosted.replica == replica:
                 return
             raise Refusal(
-                Reason.NOT_READY, f"replica {hosted.replica} of group {group} is here, and has to go first", group=group
+                Reason.NOT_READY,
+                f"replica {hosted.replica} of group {group} is still on this node and must be deleted first",
+                group=group,
             )
         self._follow(configuration, False)
         machine, listener = self._new_replica(group, replica)
@@ -255,7 +264,7 @@ class Hosting:
             self._replica_gone(group)
             raise Refusal(Reason.NOT_READY if outcome.busy else Reason.CONFLICT, outcome.reason, group=group)
         self._groups.hosted[group] = Hosted(group, replica, self._runtime.groups[group], machine)
-        log.info("group %d: replica %d is made here, by order of group 0", group, replica)
+        log.info("group %d: creating replica %d on this node, as ordered by group 0", group, replica)
 
     async def _delete(self, group: GroupId, replica: ReplicaId) -> None:
         hosted = self._groups.hosted.get(group)
@@ -267,7 +276,7 @@ class Hosting:
             raise Refusal(Reason.NOT_READY, outcome.reason or "not now", group=group)
         if here:
             self._replica_gone(group)
-            log.info("group %d: replica %d is deleted here, by order of group 0", group, replica)
+            log.info("group %d: deleting replica %d on this node, as ordered by group 0", group, replica)
 
     # --- nodes
 
@@ -302,7 +311,7 @@ class Hosting:
     def _note_removal(self, me: Node) -> None:
         removed = me.state is NodeState.REMOVED
         if removed and not self.removed:
-            log.error("this node was removed from the cluster; it takes part no more: stop it")
+            log.error("this node was removed from the cluster and no longer participates: stop it")
         self.removed = removed
 
 

@@ -35,11 +35,11 @@ def bind(server: grpc.aio.Server, address: str, credentials: grpc.ServerCredenti
             return
     except RuntimeError:
         pass
-    raise cannot_bind(address, "the port is taken or the address is not of this machine")
+    raise cannot_bind(address, "the port is in use, or the address does not belong to this machine")
 
 
 def cannot_bind(address: str, cause: str) -> CannotStart:
     return CannotStart(
-        f"cannot bind {address}: {cause}; stop what listens there "
-        f"(ss -ltnp shows it), or change this node's address in the member list of every node"
+        f"cannot bind {address}: {cause}; stop the process that uses the port (see ss -ltnp), or change this node's "
+        "address in --members on every node"
     )

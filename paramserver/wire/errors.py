@@ -297,8 +297,8 @@ def disk_full(group: int) -> Refusal:
     """What every write gets from a leader whose disk is full; nothing was appended."""
     return Refusal(
         Reason.DISK_FULL,
-        f"the disk of group {group}'s leader is full: it takes no writes until there is space",
-        hint="free space on that node; writes go on by themselves",
+        f"the disk of group {group}'s leader is full, so it rejects writes",
+        hint="free space on that node; writes then resume automatically",
         group=group,
         retry_after_ms=DISK_FULL_RETRY_MS,
     )

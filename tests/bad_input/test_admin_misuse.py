@@ -122,11 +122,11 @@ def administration(cluster: FakeCluster) -> Administration:
         (healthy, ReplaceNode(3, 2), ("node 2 holds a replica of group 0 already", "needs 2; up: 1, 2, 3")),
         (majority_of_a_group_is_dead, MoveReplica(2, 3, 1), ("up: 2", "1 of 3 cannot commit a change of members")),
         (majority_of_a_group_is_dead, DrainNode(2), ("up: 1, 2, 5;", "leaves 2 nodes for 5 replicas")),
-        (one_is_being_drained, DrainNode(2), ("group 0 is being moved already, to node 4",)),
-        (one_is_being_drained, MoveReplica(1, 3, 4), ("group 1 is being moved already, to node 4",)),
+        (one_is_being_drained, DrainNode(2), ("group 0 is already being moved, to node 4",)),
+        (one_is_being_drained, MoveReplica(1, 3, 4), ("group 1 is already being moved, to node 4",)),
         # What is on its way to the node would stay there, and the node would never be empty (simulation, seed 840271).
-        (one_is_being_drained, DrainNode(4), ("group 0 is being moved already, to node 4",)),
-        (one_is_being_drained, ReplaceNode(4, 2), ("group 0 is being moved already, to node 4",)),
+        (one_is_being_drained, DrainNode(4), ("group 0 is already being moved, to node 4",)),
+        (one_is_being_drained, ReplaceNode(4, 2), ("group 0 is already being moved, to node 4",)),
     ],
 )
 def test_misuse_is_refused_with_the_arithmetic(
@@ -218,7 +218,7 @@ def test_running_servers_refuse(stub: Any, wish: pb.ReshapeRequest, words: str) 
         (pb.ReshapeRequest(), "INVALID_ARGUMENT", "kind"),
         (pb.ReshapeRequest(add=pb.AddNode(node=4, address="nowhere")), "INVALID_ARGUMENT", "add.address"),
         (pb.ReshapeRequest(add=pb.AddNode(node=0, address="127.0.0.1:1")), "INVALID_ARGUMENT", "node"),
-        (pb.ReshapeRequest(add=pb.AddNode(node=4, address="127.0.0.1:1")), PRECONDITION, "no server answers"),
+        (pb.ReshapeRequest(add=pb.AddNode(node=4, address="127.0.0.1:1")), PRECONDITION, "no server responds"),
         (pb.ReshapeRequest(replace=pb.ReplaceNode(node=3, by=3)), "INVALID_ARGUMENT", "replace.address"),
         (pb.ReshapeRequest(move=pb.MoveReplica(group=1, from_node=2, to_node=2)), "INVALID_ARGUMENT", "move.to_node"),
         (pb.ReshapeRequest(remove=pb.RemoveNode(node=2**32 - 1)), "NOT_FOUND", "there are 1, 2, 3"),

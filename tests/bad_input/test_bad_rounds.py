@@ -139,7 +139,7 @@ def test_more_workers_at_least_than_there_can_be() -> None:
         ({"round_": 9}, "round: expected at most 0, received 9"),
         ({"weight": 0}, "weight: expected a whole number from 1 to 16777216, received 0"),
         ({"rank": 64}, "rank: expected 0 to 63, received 64"),
-        ({"lease_epoch": 9}, "the lease is not held by session"),
+        ({"lease_epoch": 9}, "does not hold the lease"),
     ],
 )
 def test_what_no_client_of_ours_says(client: paramserver.Client, change: dict[str, int], words: str) -> None:

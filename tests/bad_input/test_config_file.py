@@ -64,7 +64,7 @@ def test_flags_count_more_than_variables_and_these_more_than_the_file(tmp_path: 
     assert refused.returncode == 2
     assert "ps-1:7101 is not loopback" in refused.stderr
     # Such as "$DIR" where a script did not set it: not the folder that the file names.
-    assert "--data-dir '': expected something, got nothing" in check(path, "--data-dir", "").stderr
+    assert "--data-dir '': expected a non-empty value" in check(path, "--data-dir", "").stderr
 
 
 def test_all_problems_at_once(tmp_path: Path) -> None:
@@ -76,11 +76,11 @@ def test_all_problems_at_once(tmp_path: Path) -> None:
     said = done.stderr
     assert done.returncode == 2
     for words in (
-        f"node 'first' of {path}: expected a whole number from 1 to 65535",
-        f"key data-dir of {path} stands there twice, with - and with _",
+        f"node 'first' of {path}: expected an integer from 1 to 65535",
+        f"key data-dir appears twice in {path}, with - and with _",
         f"unknown key hart-beat-ms of {path}; did you mean heartbeat-ms?",
         f"allow-remote 'maybe' of {path}: expected true or false",
-        "PARAMSERVER_GROUPS 'many' of the environment: expected a whole number",
+        "PARAMSERVER_GROUPS 'many' in the environment: expected an integer",
         "--members is missing",
         "unknown flag --tokn; did you mean --token?",
         "--lease-ms is 5",

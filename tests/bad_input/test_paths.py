@@ -30,7 +30,7 @@ CASES = {
     "model load": (("model", "load", "missing.npz"), "does not exist"),
     "weights publish": (("weights", "publish", "FOLDER"), "is a folder"),
     "weights mirror": (("weights", "mirror", "m", "FILE"), "is a file, and a folder is expected"),
-    "weights mirror to nothing": (("weights", "mirror", "m", ""), "expected something, got nothing"),
+    "weights mirror to nothing": (("weights", "mirror", "m", ""), "expected a non-empty value"),
     "worker --session": (("worker", "--session", "FOLDER"), "is a folder, and a file is expected"),
     "certs create": (("certs", "create", "FILE", "--hosts", "a"), "is a file, and a folder is expected"),
     "server --check-config": (

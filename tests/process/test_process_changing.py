@@ -59,7 +59,7 @@ def test_the_rate_changes_at_its_step_though_a_leader_is_killed(cluster: Cluster
             made = gradient(step, weights["w"])
             future = model.push_pull({"w": made})
             if step == KILL_AT:
-                with pytest.raises(paramserver.errors.FailedPrecondition, match="the earliest there can be"):
+                with pytest.raises(paramserver.errors.FailedPrecondition, match="the earliest possible step"):
                     model.set_learning_rate(0.3, from_step=1)
                 cluster.kill(cluster.leader_of(1))
                 now = model.set_learning_rate(0.05)
@@ -122,7 +122,7 @@ def test_a_model_is_saved_at_one_step_while_it_trains_though_a_leader_is_killed(
             assert found.step == step
             assert found.weights.tobytes() == kept[step][0].tobytes()
             assert found.slots[0].tobytes() == kept[step][1].tobytes()
-        with pytest.raises(paramserver.errors.FailedPrecondition, match="the earliest there can be"):
+        with pytest.raises(paramserver.errors.FailedPrecondition, match="the earliest possible step"):
             model.save(tmp_path / "past.npz", step=2)
         assert not (tmp_path / "past.npz").exists()
     capsys.readouterr()

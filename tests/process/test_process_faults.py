@@ -263,7 +263,7 @@ def test_a_node_with_a_full_disk_is_told_to_lead_nothing(training: Cluster) -> N
     drained = cluster.command("node", "drain", str(node), "--leaders-only")
     assert drained.returncode == 0, drained.stderr
     said = cluster.servers[node].output
-    cluster.wait_for(lambda: "what group 0 tells of nodes is not kept" in said(), "it to be told")
+    cluster.wait_for(lambda: "cannot store the node list" in said(), "it to be told")
     assert "Traceback" not in said()
     assert node not in cluster.await_leaders(GROUPS).values()
     until_more_steps(cluster)

@@ -226,7 +226,7 @@ def test_a_server_that_cannot_start_is_reported_with_its_cause(launch: Start, tm
     (tmp_path / "run" / "node-3").write_text("a file")
     job = launch("--", "true")
     servers = job.servers()
-    assert re.search(r"server 3 ended with code 2: .*node-3", job.ends(codes.UNREACHABLE))
+    assert re.search(r"server 3 exited with code 2: .*node-3", job.ends(codes.UNREACHABLE))
     assert_reaped(servers)
     with ExitStack() as stack:
         occupy_ports(tmp_path / "run", stack)

@@ -123,7 +123,7 @@ def test_leadership_moves_by_command_and_before_a_stop_during_training(tmp_path:
         cluster.await_leaders(GROUPS)
         after = terms(cluster)
         assert {group: after[group] - before[group] for group in led} == dict.fromkeys(led, 1), "one hand-over each"
-        assert "still led here" not in cluster.servers[stopping].output()
+        assert "still leads group" not in cluster.servers[stopping].output()
         training.finish()
 
 

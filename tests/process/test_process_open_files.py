@@ -62,10 +62,10 @@ def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_traini
         assert (model.pull()["w"] == -STEPS).all()
         for server in cluster.servers.values():
             text = server.log.read_text()
-            assert "connections on which nothing was asked" in text
+            assert "unused connections" in text
             assert "Traceback" not in text
 
 
 def told(cluster: Cluster) -> dict[int, bool]:
     """Node that answers -> whether it has the alarm."""
-    return {one.node: "files and sockets open" in " ".join(one.alarms) for one in status.reached(cluster.statuses())}
+    return {one.node: "open files: the log" in " ".join(one.alarms) for one in status.reached(cluster.statuses())}

@@ -178,7 +178,7 @@ def test_without_a_majority_reads_refuse_or_say_how_old_they_are(cluster: Cluste
 
         # Until it notices that its leader is gone, it sends writers there.
         assert "majority" in cluster.wait_for(lambda: refused_with_a_hint() or None, "a refusal with a hint")
-        with pytest.raises(DeadlineExceeded, match=f"node {left} can't confirm"):
+        with pytest.raises(DeadlineExceeded, match=f"node {left} cannot confirm"):
             seen.pull(consistency=paramserver.LINEARIZABLE, timeout=4.0)
 
         cluster.start()

@@ -61,7 +61,7 @@ def test_one_identity_takes_its_share_and_another_trains_on(tmp_path: Path, monk
         cluster.wait_for(lambda: sum(call.is_active() for call in calls) == SHARE, "their client to hear of it")
         refusals = [refusal_of(call) for call in calls if not call.is_active()]
         token = greedy.access_token.split("_")[1]
-        assert all(f"for token {token} (worker), as many as one identity may have" in one.message for one in refusals)
+        assert all(one.message.endswith(f"for token {token} (worker)") for one in refusals)
         assert all(one.retry_after_ms > 0 for one in refusals)
 
         host, port = cluster.addresses[1].rsplit(":", 1)

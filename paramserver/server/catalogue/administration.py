@@ -141,11 +141,12 @@ class Administration:
         if found.cluster != self._cluster:
             raise Refusal(
                 Reason.WRONG_CLUSTER,
-                f"the server at {address} belongs to cluster {found.cluster.hex()}, this one is {self._cluster.hex()}",
-                hint="start it with the member list and token that this cluster was begun with",
+                f"the server at {address} belongs to cluster {found.cluster.hex()}, but this is cluster "
+                f"{self._cluster.hex()}",
+                hint="start it with this cluster's original --members, --token and --groups",
             )
         if found.node != node:
-            raise invalid("node", f"{found.node}, which is what answers at {address}", node)
+            raise invalid("node", f"{found.node}, the node that responds at {address}", node)
         return found
 
     def _node(self, number: NodeId) -> Node:
@@ -153,14 +154,14 @@ class Administration:
         if node is None:
             raise Refusal(
                 Reason.NOT_FOUND,
-                f"no node has the number {number}",
+                f"node {number} does not exist",
                 field="by",
-                hint=f"start a server for it, and name its address: {number}=host:port",
+                hint=f"start a server for it, and give its address: {number}=host:port",
             )
         return node
 
 
 def _present(newcomer: UnregisteredNode | None) -> UnregisteredNode:
     if newcomer is None:
-        raise ValueError("nobody was asked who the new node is")
+        raise ValueError("the new node's identity was not queried")
     return newcomer

@@ -66,7 +66,9 @@ class Changes:
         if generation != found.generation:
             raise other_generation(found, generation)
         if not found.open:
-            raise Refusal(Reason.CONFLICT, f"model {found.spec.name!r} has no values yet: there is nothing to keep")
+            raise Refusal(
+                Reason.CONFLICT, f"model {found.spec.name!r} has no initial values yet, so there is nothing to save"
+            )
         if not self._leader.answered(caller):
             step = await self._first_step(reconciler, found, step, field="step", soon=0)
         number = (await self._leader.commit_for(caller, PinModel(model, generation, step or 0))).value
@@ -74,7 +76,7 @@ class Changes:
 
         def placed(now: Model) -> Pin | None:
             if now.pin is None or now.pin.number != number or now.pin.stage is PinStage.ENDED:
-                raise Refusal(Reason.CONFLICT, f"pin {number} ended before it was placed", hint="ask again")
+                raise Refusal(Reason.CONFLICT, f"pin {number} expired before all groups had set it", hint="try again")
             return now.pin if now.pin.stage is PinStage.PLACED else None
 
         return await reconciler.until(model, placed)
@@ -94,21 +96,21 @@ class Changes:
             if not reply.ok and (field == "from_step" or reply.reason != RejectReason.TOO_MANY):
                 raise Refusal(
                     Reason.CONFLICT,
-                    f"group {group} says {reply.reason}: {reply.message}",
-                    hint="if too many changes of the rate lie ahead, make them as training gets there",
+                    f"group {group} responded {reply.reason}: {reply.message}",
+                    hint="if too many learning rate changes are scheduled, submit them closer to their steps",
                 )
         earliest = max(reply.highest_version for reply in replies.values())
         if from_step is None:
             return earliest + soon
         if not earliest <= from_step < STEP_MAX:
-            expected = f"{earliest} (the earliest there can be now) to {STEP_MAX - 1}"
+            expected = f"{earliest} (the earliest possible step) to {STEP_MAX - 1}"
             raise Refusal(
                 Reason.CONFLICT,
                 f"{field}: expected {expected}, received {from_step}",
                 field=field,
                 expected=expected,
                 received=str(from_step),
-                hint="name a step that training has not reached; without one it is the next that can be",
+                hint="choose a step that training has not reached, or omit it for the earliest possible step",
                 version=earliest,
             )
         return from_step
@@ -117,10 +119,10 @@ class Changes:
 def other_generation(model: Model, generation: int) -> Refusal:
     return Refusal(
         Reason.CONFLICT,
-        f"model {model.spec.name!r} is of generation {model.generation}, not {generation}",
+        f"model {model.spec.name!r} has generation {model.generation}, not {generation}",
         field="generation",
         expected=str(model.generation),
         received=str(generation),
         epoch=model.generation,
-        hint="it was loaded from a checkpoint meanwhile: open it again",
+        hint="a checkpoint has been loaded into it since you opened it; open it again",
     )

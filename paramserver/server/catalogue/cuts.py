@@ -72,12 +72,12 @@ class Cuts:
                 async with asyncio.timeout(STILL_S):
                     paused = await _all(self._node_client.pause(one, self._number) for one in leaders)
                     if _groups(self._machine.models) != groups:
-                        raise _again("a model came or went meanwhile")
+                        raise _again("a model was created or deleted in the meantime")
                     cut = await self._pin(session, paused)
                     pinned = [cut.models[model] for model in sorted(cut.pinned) if model in cut.models]
                     await _all(self._placed(one) for one in pinned if any(lease.held for lease in one.leases))
             except TimeoutError:
-                raise _again(f"the groups did not stand still together within {STILL_S:g} s") from None
+                raise _again(f"the groups could not all be paused within {STILL_S:g} s") from None
             finally:
                 resuming = asyncio.ensure_future(self._resume(leaders))  # it goes on if the caller gives up
                 await asyncio.wait([resuming])
@@ -113,9 +113,9 @@ class Cuts:
 
         def look(now: Model) -> bool | None:
             if pin is None or now.pinned is None or now.pinned.number != pin.number:
-                raise _again(f"the pin of {name!r} ended before it was placed")
+                raise _again(f"the pin of {name!r} expired before all groups had set it")
             if now.pinned.step != pin.step:
-                raise _again(f"{name!r} went on before its pin was placed")
+                raise _again(f"{name!r} advanced before its pin was set")
             return True if now.pinned.stage is PinStage.PLACED else None
 
         try:
@@ -139,7 +139,8 @@ def _check_free(models: Mapping[ModelId, Model], session: SessionId) -> None:
     for model in _trained(models):
         if model.pinned is not None and model.pinned.session != session:
             raise Refusal(
-                Reason.CONFLICT, f"version {model.pinned.step} of model {model.spec.name!r} is being saved by another"
+                Reason.CONFLICT,
+                f"version {model.pinned.step} of model {model.spec.name!r} is being saved by another client",
             )
 
 
@@ -153,4 +154,6 @@ async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
 
 
 def _again(why: str) -> Refusal:
-    return Refusal(Reason.NOT_READY, f"no cut was taken: {why}", retry_after_ms=RETRY_AFTER_MS)
+    return Refusal(
+        Reason.NOT_READY, f"could not take a consistent snapshot of the cluster: {why}", retry_after_ms=RETRY_AFTER_MS
+    )

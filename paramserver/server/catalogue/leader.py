@@ -333,7 +333,7 @@ class CatalogueLeader:
         if not ours:
             raise Refusal(
                 Reason.STALE_LEASE,
-                f"the lease is not held by session {caller.session} under that epoch; epoch {current} is the latest",
+                f"session {caller.session} does not hold the lease in that epoch; the latest epoch is {current}",
                 epoch=current,
                 rank=rank,
                 view=found.view.number,
@@ -481,7 +481,7 @@ class CatalogueLeader:
         if session is None:
             raise Refusal(Reason.UNKNOWN_SESSION, f"session {caller.session} is not open", hint="open a session")
         if not session.owns(caller.secret_digest):
-            raise Refusal(Reason.WRONG_SECRET, f"the secret is not that of session {caller.session}")
+            raise Refusal(Reason.WRONG_SECRET, f"wrong secret for session {caller.session}")
         return session
 
     async def commit_for(self, caller: Caller, command: ClientCommand) -> Answer:
@@ -502,7 +502,7 @@ class CatalogueLeader:
                 # Too much to commit, or leadership is being handed over: no matter which, it is short.
                 raise Refusal(
                     Reason.BUSY,
-                    f"group 0 takes no commands now: {outcome.reason or 'too many wait'}",
+                    f"group 0 is not accepting commands: {outcome.reason or 'too many are pending'}",
                     retry_after_ms=50,
                 )
             case Refused(full=True):
@@ -512,7 +512,8 @@ class CatalogueLeader:
             case _:
                 raise Refusal(
                     Reason.NOT_READY,
-                    "group 0's leader changed before the outcome was known; the same sequence may be sent again",
+                    "group 0's leader changed before the outcome was known; it is safe to retry with the same "
+                    "sequence number",
                 )
 
     def _rank_taken(self, model: ModelId, rank: int, answer: Answer) -> Refusal:
@@ -560,7 +561,7 @@ class CatalogueLeader:
         for expire in self._leases.due(self._machine.models, self._now_ms()):
             if await self._quietly(expire):
                 if isinstance(expire, PinAdvanced):
-                    log.info("pin %d of model %d ended by its bound", expire.number, expire.model)
+                    log.info("pin %d of model %d reached its time limit", expire.number, expire.model)
                     continue
                 what = "initialization" if expire.initialization else f"rank {expire.rank}"
                 log.info("the lease of %s of model %d ended, epoch %d", what, expire.model, expire.lease_epoch)

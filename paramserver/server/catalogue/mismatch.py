@@ -37,11 +37,11 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
     received = "; ".join(f"{field} {there}" for field, _, there in differences)
     return Refusal(
         Reason.SPEC_MISMATCH,
-        f"model {existing.name!r} exists with another spec: it has {expected}; asked was {received}",
+        f"model {existing.name!r} exists with another spec: it has {expected}, but the request has {received}",
         field=differences[0][0] if differences else "spec",
         expected=expected,
         received=received,
-        hint="open the model with its own spec, or take another name",
+        hint="open the model with its original spec, or use another name",
     )
 
 

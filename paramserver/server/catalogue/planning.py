@@ -72,7 +72,7 @@ def change_possible(observed: ObservedGroup, up: Collection[NodeId]) -> str:
             Reason.QUORUM,
             f"{standing(observed, up)}: {len(alive)} of {len(nodes)} cannot commit a change of members",
             group=observed.group,
-            hint=f"start {nodes_of([node for node in nodes if node not in up])} again first",
+            hint=f"restart {nodes_of([node for node in nodes if node not in up])} first",
         )
     return standing(observed, up)
 
@@ -86,17 +86,17 @@ def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, addres
     if known is not None and known.state is not NodeState.REMOVED and known.node_uuid != node.node_uuid:
         raise Refusal(
             Reason.CONFLICT,
-            f"node {node.node} is known with data folder {known.node_uuid.hex()}, and comes with "
+            f"node {node.node} is registered with data directory {known.node_uuid.hex()}, but now has "
             f"{node.node_uuid.hex()}: its disk was wiped or replaced",
             hint=f"paramserver node replace {node.node} {node.node}={address}",
         )
     if known is not None and known.state is not NodeState.REMOVED:
         node = replace(known, address=address)
         if node == known:
-            return Plan(steps=(f"nothing: node {node.node} at {address} belongs to the cluster already",))
+            return Plan(steps=(f"nothing: node {node.node} at {address} is already in the cluster",))
     steps = [
-        f"record node {node.node} at {address}, data folder {node.node_uuid.hex()}, in group 0",
-        f"tell {nodes_of(sorted(survey.up | {node.node}))} of it",
+        f"record node {node.node} at {address}, data directory {node.node_uuid.hex()}, in group 0",
+        f"notify {nodes_of(sorted(survey.up | {node.node}))}",
     ]
     return Plan(Reshape(f"add node {node.node}", (node,)), (), tuple(steps), _unchanged(survey))
 
@@ -110,14 +110,14 @@ def remove(placement: Placement, survey: Survey, number: NodeId) -> Plan:
         raise Refusal(
             Reason.QUORUM,
             f"node {number} holds replicas of group{'s' if len(held) > 1 else ''} {listed(held)}: {shown}",
-            hint=f"paramserver node drain {number}, or paramserver node replace {number} NEW, moves them away first",
+            hint=f"move them first with paramserver node drain {number} or paramserver node replace {number} NEW",
         )
     if node.state is NodeState.REMOVED:
-        return Plan(steps=(f"nothing: node {number} was removed already",))
+        return Plan(steps=(f"nothing: node {number} was already removed",))
     gone = replace(node, state=NodeState.REMOVED, then_remove=False)
     steps = (
-        f"record in group 0 that data folder {node.node_uuid.hex()} of node {number} never takes part again",
-        f"tell {nodes_of(sorted(survey.up))} of it",
+        f"record in group 0 that data directory {node.node_uuid.hex()} of node {number} is permanently excluded",
+        f"notify {nodes_of(sorted(survey.up))}",
     )
     return Plan(Reshape(f"remove node {number}", (gone,)), (), steps, _unchanged(survey))
 
@@ -136,9 +136,11 @@ def replace_node(placement: Placement, survey: Survey, old: NodeId, new: Node) -
         if target is None or target.node_uuid != new.node_uuid:
             nodes = [new]
         elif target.state not in (NodeState.ACTIVE, NodeState.NO_LEADERS):
-            raise Refusal(Reason.CONFLICT, f"node {new.node} is {target.state.name.lower()} and gets no replica")
+            raise Refusal(
+                Reason.CONFLICT, f"node {new.node} is {target.state.name.lower()} and cannot receive replicas"
+            )
         elif new.node not in survey.up:
-            raise Refusal(Reason.QUORUM, f"node {new.node} does not answer", hint="start it first")
+            raise Refusal(Reason.QUORUM, f"node {new.node} does not respond", hint="start it first")
         _nothing_arrives(placement, old)
         nodes.append(replace(leaving, state=NodeState.DRAINING, then_remove=True))
         up = survey.up
@@ -146,23 +148,23 @@ def replace_node(placement: Placement, survey: Survey, old: NodeId, new: Node) -
     for group, observed in _all(survey):
         moving = placement.move_of(group)
         if moving is not None and (moving.from_node, moving.to_node) == (old, new.node):
-            steps.append(f"group {group}: its replica moves to node {new.node} already")
+            steps.append(f"group {group}: its replica is already moving to node {new.node}")
             continue
         for replica in observed.at(old):
             if new.node != old and observed.at(new.node):
                 raise Refusal(
                     Reason.CONFLICT,
-                    f"node {new.node} holds a replica of group {group} already ({standing(observed, up)})",
+                    f"node {new.node} already holds a replica of group {group} ({standing(observed, up)})",
                     group=group,
-                    hint=f"replace node {old} by a new node, or drain it: paramserver node drain {old}",
+                    hint=f"replace node {old} with a new node, or drain it: paramserver node drain {old}",
                 )
             _one_at_a_time(placement, group)
             arithmetic.append(change_possible(observed, up))
             moves.append(_move(observed, replica, old, leaving.node_uuid, new.node))
             steps.append(_swap_step(observed, replica, old, new.node))
-    first = [f"record node {new.node} at {new.address}, data folder {new.node_uuid.hex()}"] if new in nodes else []
+    first = [f"record node {new.node} at {new.address}, data directory {new.node_uuid.hex()}"] if new in nodes else []
     last = [f"remove node {old}"] if new.node != old else []
-    why = f"replace node {old} by node {new.node}" if new.node != old else f"replace the folder of node {old}"
+    why = f"replace node {old} by node {new.node}" if new.node != old else f"replace the data directory of node {old}"
     plan = Reshape(why, tuple(nodes), tuple(moves))
     return Plan(plan, (), (*first, *steps, *last), tuple(arithmetic))
 
@@ -176,7 +178,7 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
     for group, observed in _all(survey):
         moving = placement.move_of(group)
         if moving is not None and moving.from_node == number:
-            steps.append(f"group {group}: its replica moves to node {moving.to_node} already")
+            steps.append(f"group {group}: its replica is already moving to node {moving.to_node}")
             continue
         for replica in observed.at(number):
             _one_at_a_time(placement, group)
@@ -190,7 +192,7 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
     if not moves and not nodes:
         return Plan(steps=(*steps, f"nothing more: node {number} is draining and holds no other replica"))
     if not moves:
-        steps.append(f"record that node {number} gets no replica; it holds none")
+        steps.append(f"record that node {number} receives no replicas; it holds none")
     return Plan(Reshape(f"drain node {number}", nodes, tuple(moves)), (), tuple(steps), tuple(arithmetic))
 
 
@@ -213,18 +215,18 @@ def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> Plan:
         if not others:
             raise Refusal(
                 Reason.QUORUM,
-                f"{standing(observed, survey.up)}: no node but {number} could lead it",
+                f"{standing(observed, survey.up)}: only node {number} can lead it",
                 group=group,
                 hint="start or add a node first",
             )
         best = min(others, key=lambda voter: (leads[observed.node_of(voter)], voter))
         leads[observed.node_of(best)] += 1
         transfers.append(Transfer(group, best, observed.node_of(best)))
-        steps.append(f"group {group}: node {number} hands leadership to node {observed.node_of(best)}")
+        steps.append(f"group {group}: node {number} transfers leadership to node {observed.node_of(best)}")
     quiet = replace(node, state=NodeState.NO_LEADERS) if node.state is NodeState.ACTIVE else node
     reshape = Reshape(f"no leaders on node {number}", (quiet,)) if quiet != node else None
     if reshape is not None:
-        steps.insert(0, f"record that node {number} is to lead nothing")
+        steps.insert(0, f"record that node {number} must not lead any group")
     steps = steps or [f"nothing: node {number} leads no group"]
     return Plan(reshape, tuple(transfers), tuple(steps), tuple(arithmetic))
 
@@ -235,8 +237,8 @@ def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
     cancel = tuple(move.group for move in placement.moves.values() if move.from_node == number and not move.cancelled)
     if active == node and not cancel:
         return Plan(steps=(f"nothing: node {number} is active",))
-    steps = [f"group {group}: give its move up" for group in cancel]
-    steps.append(f"record that node {number} may get replicas and leaders again")
+    steps = [f"group {group}: cancel its move" for group in cancel]
+    steps.append(f"record that node {number} may hold replicas and lead again")
     return Plan(Reshape(f"node {number} is active again", (active,), (), cancel), (), tuple(steps), _unchanged(survey))
 
 
@@ -257,16 +259,17 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
     if observed.at(to_node):
         raise Refusal(
             Reason.CONFLICT,
-            f"node {to_node} holds a replica of group {group} already; it is on {nodes_of(observed.nodes)}",
+            f"node {to_node} already holds a replica of group {group}; the group is on {nodes_of(observed.nodes)}",
             group=group,
-            hint="two replicas of a group on one node would fail together",
+            hint="choose another node: two replicas on one node would fail together",
         )
     if target.state in (NodeState.DRAINING, NodeState.REMOVED):
-        raise Refusal(Reason.CONFLICT, f"node {to_node} is {target.state.name.lower()} and gets no replica")
+        raise Refusal(Reason.CONFLICT, f"node {to_node} is {target.state.name.lower()} and cannot receive replicas")
     if to_node not in survey.up:
         raise Refusal(
             Reason.QUORUM,
-            f"node {to_node} does not answer: a voter there would count and not vote ({standing(observed, survey.up)})",
+            f"node {to_node} does not respond: a voter there would count toward the quorum but could not vote "
+            f"({standing(observed, survey.up)})",
             group=group,
             hint="start it first",
         )
@@ -286,7 +289,8 @@ def cancel(placement: Placement, survey: Survey, group: GroupId) -> Plan:
     if moving is None:
         raise Refusal(Reason.NOT_FOUND, f"no replica of group {group} is being moved", field="group")
     step = (
-        f"group {group}: give the move to node {moving.to_node} up, unless its replica {moving.replica} votes already"
+        f"group {group}: cancel the move to node {moving.to_node}, unless its replica {moving.replica} is already a "
+        "voter"
     )
     return Plan(Reshape(f"cancel the move of group {group}", cancel=(group,)), (), (step,), _unchanged(survey))
 
@@ -305,13 +309,13 @@ def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: Node
     if to_node not in survey.up:
         raise Refusal(
             Reason.QUORUM,
-            f"node {to_node} does not answer: {standing(observed, survey.up)}, and only one of those can lead",
+            f"node {to_node} does not respond: {standing(observed, survey.up)}, and only one of those can lead",
             group=group,
             hint="start it first, or choose a node that is up",
         )
     if observed.leader_node == to_node:
         return Plan(steps=(f"nothing: node {to_node} leads group {group} in term {observed.term}",))
-    step = f"group {group}: {_leader(observed)} hands leadership to node {to_node}"
+    step = f"group {group}: {_leader(observed)} transfers leadership to node {to_node}"
     return Plan(None, (Transfer(group, voters[0], to_node),), (step,), (standing(observed, survey.up),))
 
 
@@ -323,7 +327,7 @@ def _known(placement: Placement, number: NodeId) -> Node:
     if node is None:
         raise Refusal(
             Reason.NOT_FOUND,
-            f"no node has the number {number}; there are {listed(sorted(placement.nodes))}",
+            f"node {number} does not exist; known nodes: {listed(sorted(placement.nodes))}",
             field="node",
             received=str(number),
         )
@@ -335,8 +339,8 @@ def _all(survey: Survey) -> list[tuple[GroupId, ObservedGroup]]:
     if survey.silent:
         raise Refusal(
             Reason.QUORUM,
-            f"no replica of group{'s' if len(survey.silent) > 1 else ''} {listed(survey.silent)} answers, so nobody "
-            "can say what is lost with this node",
+            f"no replica of group{'s' if len(survey.silent) > 1 else ''} {listed(survey.silent)} responds, so it is "
+            "unknown whether this change would lose data",
             hint="paramserver status shows which nodes are down; start them first",
         )
     return sorted(survey.groups.items())
@@ -348,9 +352,10 @@ def _one_at_a_time(placement: Placement, group: GroupId) -> None:
     if moving is not None:
         raise Refusal(
             Reason.CONFLICT,
-            f"a replica of group {group} is being moved already, to node {moving.to_node}; one at a time",
+            f"a replica of group {group} is already being moved, to node {moving.to_node}; a group has one move at a "
+            "time",
             group=group,
-            hint=f"wait for it (paramserver group list), or paramserver group cancel {group}",
+            hint=f"wait for it (paramserver group list), or run paramserver group cancel {group}",
         )
 
 
@@ -377,7 +382,8 @@ def _observed(survey: Survey, group: GroupId) -> ObservedGroup:
     if observed is None:
         raise Refusal(
             Reason.NOT_FOUND,
-            f"no group has the number {group}, or no replica of it answers; groups are {listed(sorted(survey.groups))}",
+            f"group {group} does not exist, or none of its replicas responds; known groups: "
+            f"{listed(sorted(survey.groups))}",
             field="group",
             received=str(group),
         )
@@ -395,13 +401,13 @@ def _move(observed: ObservedGroup, old: ReplicaId, from_node: NodeId, from_uuid:
 
 def _swap_step(observed: ObservedGroup, replica: ReplicaId, from_node: NodeId, to_node: NodeId) -> str:
     return (
-        f"group {observed.group}: a learner on node {to_node}; when it has caught up it votes and replica {replica} on "
-        f"node {from_node} leaves, in one joint change; then that replica is deleted"
+        f"group {observed.group}: add a learner on node {to_node}; once it has caught up, make it a voter in place "
+        f"of replica {replica} on node {from_node}; then delete that replica"
     )
 
 
 def _leader(observed: ObservedGroup) -> str:
-    return f"node {observed.leader_node}" if observed.leader_node else "whoever leads"
+    return f"node {observed.leader_node}" if observed.leader_node else "the current leader"
 
 
 def _unchanged(survey: Survey) -> tuple[str, ...]:
@@ -444,14 +450,14 @@ def _place(
         for node in placement.nodes.values()
         if node.node not in survey.up and node.node != leaving and node.state is not NodeState.REMOVED
     )
-    absent = f" ({nodes_of(down)} not answering)" if down else ""
+    absent = f" ({nodes_of(down)} not responding)" if down else ""
     last = "; it is the last voter" if len(observed.members) == 1 else ""
     raise Refusal(
         Reason.QUORUM,
         f"{standing(observed, survey.up)}{last}; draining node {leaving} leaves "
         f"{len(usable)} node{'s' if len(usable) != 1 else ''} for {replicas}{absent}: add a node first",
         group=observed.group,
-        hint="paramserver node add N=host:port adds one",
+        hint="run paramserver node add N=host:port",
     )
 
 
@@ -459,7 +465,8 @@ def _replaced_already(placement: Placement, survey: Survey, number: NodeId) -> P
     """Asked again: what still has to move does so already."""
     moving = [one.group for one in placement.moves.values() if one.from_node == one.to_node == number]
     if moving:
-        return Plan(steps=tuple(f"group {group}: its replica is being replaced already" for group in moving))
+        return Plan(steps=tuple(f"group {group}: its replica is already being replaced" for group in moving))
     return Plan(
-        steps=(f"nothing: node {number} is known with the data folder that it has",), arithmetic=_unchanged(survey)
+        steps=(f"nothing: node {number} is already registered with its current data directory",),
+        arithmetic=_unchanged(survey),
     )

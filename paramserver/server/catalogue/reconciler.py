@@ -183,7 +183,7 @@ class ShardReconciler:
         with self._slots.wanted(model):
             while True:
                 if self._ended:
-                    raise Refusal(Reason.NOT_READY, "group 0's leader changed; send it again")
+                    raise Refusal(Reason.NOT_READY, "group 0's leader changed; retry the request")
                 found = look()
                 if found is not None:
                     return found
@@ -203,7 +203,7 @@ class ShardReconciler:
     def troubles(self) -> list[str]:
         """One line for each group that does not take a command at the moment."""
         return [
-            f"group {group} does not take model {model}: {confirmed.trouble}"
+            f"group {group} did not accept model {model}: {confirmed.trouble}"
             for model, groups in self._confirmed.items()
             for group, confirmed in groups.items()
             if confirmed.trouble

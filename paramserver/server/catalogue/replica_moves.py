@@ -115,7 +115,7 @@ class Mover:
         lines = []
         for move in placement.moves.values():
             if trouble := self.trouble_of(move):
-                lines.append(f"group {move.group} does not move to node {move.to_node}: {trouble}")
+                lines.append(f"group {move.group} cannot move to node {move.to_node}: {trouble}")
         return lines
 
     # --- tasks
@@ -257,7 +257,7 @@ class Mover:
             move.group,
             move.replica,
             move.to_node,
-            f"votes, replica {move.old} is out" if done else "was given up",
+            f"is now a voter, and replica {move.old} was removed" if done else "was cancelled",
         )
         self.poke()
 
@@ -297,7 +297,7 @@ class Mover:
             return False
         survey = await self._node_client.survey(placement.nodes.values(), self._groups())
         if survey.silent:
-            raise Refusal(Reason.NOT_READY, f"groups {', '.join(map(str, survey.silent))} do not answer")
+            raise Refusal(Reason.NOT_READY, f"groups {', '.join(map(str, survey.silent))} do not respond")
         held = sorted(group for group, observed in survey.groups.items() if observed.at(number))
         if held:
             raise Refusal(Reason.CONFLICT, f"node {number} still holds replicas of groups {', '.join(map(str, held))}")
@@ -313,7 +313,9 @@ def _named(key: object) -> str:
     if isinstance(key, Leftover):
         return f"deleting replica {key.replica} of group {key.group} at node {key.node}"
     what, number = key if isinstance(key, tuple) else (key, "")
-    return {"move": "move", "directory": "telling node", "remove": "removing node"}.get(what, str(what)) + f" {number}"
+    return {"move": "move", "directory": "notifying node", "remove": "removing node"}.get(
+        what, str(what)
+    ) + f" {number}"
 
 
 def _target(move: Move) -> Home:

@@ -93,9 +93,9 @@ class Rounds:
         if model.spec.mode is not Mode.ROUNDS:
             raise Refusal(Reason.CONFLICT, f"model {model.spec.name!r} is trained in steps, not in rounds")
         if generation != model.generation:
-            raise Refusal(Reason.NOT_FOUND, f"model {model.model} is of generation {model.generation}", field="model")
+            raise Refusal(Reason.NOT_FOUND, f"model {model.model} has generation {model.generation}", field="model")
         if not 1 <= member.weight <= WEIGHT_MAX:
-            raise invalid("weight", f"a whole number from 1 to {WEIGHT_MAX}", member.weight)
+            raise invalid("weight", f"an integer from 1 to {WEIGHT_MAX}", member.weight)
         if round_ > next_round(model):
             expected = f"at most {next_round(model)}"
             raise invalid("round", expected, round_, reason=Reason.FAR_AHEAD)

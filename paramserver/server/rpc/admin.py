@@ -101,7 +101,7 @@ class AdminService:
             left -= len(state.blocks)
             groups.append(state)
         if request.blocks and left == 0:
-            alarms.append(f"not all blocks are told: the answer holds {BLOCKS_MAX}, its bound")
+            alarms.append(f"the block list is truncated to the limit of {BLOCKS_MAX}")
         me = self._identity
         models = self._catalogue.models.values() if self._catalogue is not None and not request.brief else ()
         status = pb.NodeStatus(

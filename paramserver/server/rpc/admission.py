@@ -58,8 +58,8 @@ class Busy:
         self._count += 1
 
     def not_reading(self, within_ms: int) -> Refusal:
-        message = f"nothing of what waits for this reader was read for {within_ms} ms"
-        return self.refusal(message, hint="read answers as they come")
+        message = f"the client has not read its pending responses for {within_ms} ms"
+        return self.refusal(message, hint="read responses as they arrive, or raise --reader-timeout-ms")
 
 
 class Places:
@@ -88,10 +88,10 @@ class Places:
     def take(self, identity: str) -> None:
         """Raises `Refusal`; otherwise `give_back` must follow."""
         if self.taken >= self._most:
-            raise self._busy.refusal(f"{self.taken} {self._what}, its bound")
+            raise self._busy.refusal(f"limit reached: {self.taken} {self._what}")
         if self._of[identity] >= self._share:
             raise self._busy.refusal(
-                f"{self._share} {self._what} for {identity}, as many as one identity may have",
+                f"per-identity limit reached: {self._share} {self._what} for {identity}",
                 hint="give each job a token of its own, or raise --identity-percent",
                 kind=BeyondShare,
             )

@@ -61,8 +61,9 @@ class BackupService:
             lacking = listed((f"node {node}" for node in nodes), ", ")
             raise Refusal(
                 Reason.CONFLICT,
-                f"an older version runs on {lacking}, or none since this server started",
-                hint=f"start {lacking} with the version of this server",
+                f"an older version may be running on {lacking}: no current version has responded there since this "
+                "server started",
+                hint=f"upgrade or start {lacking} with this server's version",
             )
 
     async def restore(self, request: pb.RestoreRequest, context: Context = None) -> pb.RestoreResponse:
@@ -88,13 +89,13 @@ class BackupService:
         if others := [one for token, one in self._machine.placement.tokens.items() if one not in wanted]:
             raise Refusal(
                 Reason.CONFLICT,
-                f"the cluster has access tokens of its own, such as {others[0].token}",
-                hint="a backup is restored into a new cluster",
+                f"the cluster already has access tokens, such as {others[0].token}",
+                hint="restore the backup into a new cluster",
             )
         # The first one shuts everybody else out: it has to be one that can make the others.
         wanted.sort(key=lambda one: not _administers(one))
         if not _administers(wanted[0]):
-            raise Refusal(Reason.CONFLICT, "none of these tokens is an admin's that does not end")
+            raise Refusal(Reason.CONFLICT, "these tokens include no non-expiring admin token")
         if request.check_only:
             return ()
         for token in wanted[:-1]:

@@ -55,7 +55,7 @@ def parse(kind: type[Request], data: bytes) -> Request:
         name = kind.DESCRIPTOR.name
         raise Refusal(
             Reason.INVALID,
-            f"request: expected a {name} message, received {len(data)} bytes that are none",
+            f"request: expected a {name} message, received {len(data)} bytes that cannot be parsed",
             field="request",
             expected=name,
             received=f"{len(data)} bytes",
@@ -153,7 +153,7 @@ class Calls:
             if isinstance(error, grpc.aio.BaseError) and not isinstance(error, grpc.aio.UsageError):
                 await self._broken_off(error)
             log.exception("a handler failed")
-            reached = Refusal(Reason.INTERNAL, "a defect of the server; its log says more")
+            reached = Refusal(Reason.INTERNAL, "this is a bug in the server; see its log")
         return await self._refused(reached, context)
 
     async def _broken_off(self, error: grpc.aio.BaseError) -> None:
@@ -200,5 +200,5 @@ class _Deadline:
         try:
             await self._timeout.__aexit__(*error)
         except TimeoutError:
-            message = f"not done within the server's own bound of {SERVER_DEADLINE_MS} ms"
+            message = f"the call exceeded the server's time limit of {SERVER_DEADLINE_MS} ms"
             raise Refusal(Reason.DEADLINE, message) from None

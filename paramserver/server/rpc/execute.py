@@ -73,7 +73,7 @@ class InternalService:
             case Refused(busy=True):
                 raise Refusal(
                     Reason.BUSY,
-                    f"group {group} takes no commands now: {outcome.reason or 'too many wait'}",
+                    f"group {group} is not accepting commands: {outcome.reason or 'too many are pending'}",
                     retry_after_ms=50,
                 )
             case Refused(full=True):
@@ -100,7 +100,7 @@ class Executor:
         raw = bytes(commands.encode(command))
         waiting = self._groups.candidates(group)
         asked: set[NodeId] = set()
-        last = Refusal(Reason.NOT_READY, f"no node of group {group} answers")
+        last = Refusal(Reason.NOT_READY, f"no node of group {group} responds")
         while waiting and len(asked) < REDIRECTS_MAX:
             node = waiting.pop(0)
             if node in asked:
@@ -143,7 +143,7 @@ class Executor:
                 raise Refusal(Reason.NOT_READY, f"group {group} did not commit in time") from None
         address = self._groups.addresses.get(node, "")
         if not address:
-            raise Refusal(Reason.NOT_READY, f"no address is known of node {node}")
+            raise Refusal(Reason.NOT_READY, f"the address of node {node} is unknown")
         request = pb.ExecuteRequest(cluster=self._cluster, group=group, command=raw)
         return _reply((await self._unary.call(address, EXECUTE, request, pb.ExecuteResponse, ATTEMPT_TIMEOUT_S)).result)
 
@@ -152,7 +152,7 @@ def _reply(raw: bytes) -> ShardReply:
     try:
         result = pb.ShardResult.FromString(raw)
     except DecodeError:
-        raise Refusal(Reason.INTERNAL, "a data group's answer can't be read") from None
+        raise Refusal(Reason.INTERNAL, "cannot decode a data group's response") from None
     return ShardReply(
         ok=result.ok,
         reason=result.reason,

@@ -22,7 +22,7 @@ from paramserver.server.rpc.groups import Groups
 from paramserver.wire.errors import Reason, Refusal
 
 RETRY_AFTER_MS = 50
-HINT = "a majority of the group's nodes must run and reach each other"
+HINT = "a majority of the group's nodes must be running and able to reach each other"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +73,11 @@ class Freshness:
         except Refusal as refusal:
             if refusal.reason is not Reason.UNCONFIRMED:
                 raise
-            since = f"was last confirmed {known.age_ms} ms ago" if known is not None else "was not confirmed before"
+            since = f"was last confirmed {known.age_ms} ms ago" if known is not None else "has never been confirmed"
             raise self._too_old(group, bounded_ms, f"{refusal.message}; its state {since}", HINT) from None
         if found.age_ms > bounded_ms:
             problem = f"node {self._groups.node} needed {found.age_ms} ms to confirm its state of group {group}"
-            raise self._too_old(group, bounded_ms, problem, "ask for a longer bound, or for a linearizable read")
+            raise self._too_old(group, bounded_ms, problem, "allow more staleness, or use a linearizable read")
         return found
 
     def holds(self, group: GroupId, known: Confirmation) -> bool:
@@ -96,7 +96,7 @@ class Freshness:
         node, _ = self._groups.leader(group)
         return Refusal(
             Reason.UNCONFIRMED,
-            f"node {self._groups.node} can't confirm that its state of group {group} is the newest: "
+            f"node {self._groups.node} cannot confirm that its state of group {group} is current: "
             + (refused.reason or "the group has no leader now"),
             hint=HINT,
             leader_address=self._groups.addresses.get(node, "") if node != self._groups.node else "",
@@ -109,7 +109,7 @@ class Freshness:
     def _too_old(group: GroupId, bounded_ms: int, problem: str, hint: str) -> Refusal:
         return Refusal(
             Reason.UNCONFIRMED,
-            f"{problem}; the bound is {bounded_ms} ms",
+            f"{problem}; the staleness limit is {bounded_ms} ms",
             field="bounded_ms",
             expected=f"state at most {bounded_ms} ms old",
             hint=hint,

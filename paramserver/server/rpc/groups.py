@@ -132,7 +132,7 @@ class Groups:
         if node == self.node:
             return Refusal(
                 Reason.NOT_READY,
-                f"node {self.node} has just become the leader of group {group} and applies what went before",
+                f"node {self.node} has just become the leader of group {group} and is applying earlier entries",
                 group=group,
                 term=term,
                 retry_after_ms=5,
@@ -145,7 +145,7 @@ class Groups:
             group=group,
             term=term,
             retry_after_ms=0 if node else 50,
-            hint="" if node else "a majority of the group's nodes must run and reach each other",
+            hint="" if node else "a majority of the group's nodes must be running and able to reach each other",
         )
 
     def candidates(self, group: GroupId) -> list[NodeId]:

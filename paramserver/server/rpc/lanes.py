@@ -152,7 +152,7 @@ class LaneListener:
             return
         except OSError as error:
             self._counters.add("lanes_not_accepted")
-            log.error("cannot take a connection of a client: %s", error)
+            log.error("cannot accept a client connection: %s", error)
             loop.remove_reader(self._socket.fileno())
             self._pause = loop.call_later(ACCEPT_PAUSE_S, self._accept_again)
             return
@@ -327,12 +327,12 @@ class PushLane:
             self._tell(lambda: self._refuse(self._stalled(), at_once=True))
         elif isinstance(problem, lanes.LaneBroken):
             # The client may try again: a proxy may have lost bytes that it sent.
-            broken = Refusal(Reason.NOT_READY, f"the connection for blocks broke: {problem}", field="lane")
+            broken = Refusal(Reason.NOT_READY, f"the data connection (lane) broke: {problem}", field="lane")
             self._tell(partial(self._refuse, broken, at_once=True))
         elif isinstance(problem, OSError):
             # The connection broke. The client reconnects, and sends again what was not acknowledged.
             self._tell(self._end)
         else:
             log.error("a lane failed", exc_info=problem)
-            defect = Refusal(Reason.INTERNAL, "a defect of the server; its log says more")
+            defect = Refusal(Reason.INTERNAL, "this is a bug in the server; see its log")
             self._tell(partial(self._refuse, defect, at_once=True))

@@ -59,7 +59,7 @@ class Limits:
 
     def validate(self) -> list[Problem]:
         return [
-            Problem(field.name, "a whole number >= 1", str(getattr(self, field.name)))
+            Problem(field.name, "an integer >= 1", str(getattr(self, field.name)))
             for field in fields(self)
             if getattr(self, field.name) < 1
         ]

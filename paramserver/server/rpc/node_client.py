@@ -92,7 +92,7 @@ class GrpcNodeClient:
                 waiting.insert(0, state.leader_node)
             waiting += [member.node for member in state.members]
         raise Refusal(
-            Reason.NOT_READY, f"group {group} has no leader that answers; asked nodes {sorted(asked)}", group=group
+            Reason.NOT_READY, f"group {group} has no reachable leader; tried nodes {sorted(asked)}", group=group
         )
 
     async def identify(self, address: str) -> UnregisteredNode:
@@ -108,7 +108,7 @@ class GrpcNodeClient:
         except Refusal:
             raise Refusal(
                 Reason.CONFLICT,
-                f"no server answers at {address}: {cause}",
+                f"no server responds at {address}: {cause}",
                 field="address",
                 hint="start it first: paramserver server --node N --join HOST:PORT --members ... --data-dir DIR",
             ) from None
@@ -175,7 +175,7 @@ class GrpcNodeClient:
     def _home(self, number: NodeId) -> Home:
         node = self._nodes().get(number)
         if node is None:
-            raise Refusal(Reason.NOT_READY, f"nobody knows where node {number} is")
+            raise Refusal(Reason.NOT_READY, f"the address of node {number} is unknown")
         return Home(0, node.node, node.node_uuid, node.address)
 
     async def _order(self, home: Home, request: pb.OrderRequest) -> pb.OrderResponse:

@@ -118,7 +118,7 @@ class Orders:
 
     def _group(self, group: GroupId) -> None:
         if group not in self._groups.layout:
-            raise Refusal(Reason.NOT_FOUND, f"no group has the number {group}", field="group", group=group)
+            raise Refusal(Reason.NOT_FOUND, f"group {group} does not exist", field="group", group=group)
 
     def _led(self, group: GroupId) -> Hosted:
         self._group(group)
@@ -166,7 +166,7 @@ class Orders:
                 reason = getattr(outcome, "reason", "")
                 raise Refusal(
                     Reason.CONFLICT,
-                    f"leadership of group {transfer.group} was not handed over: {reason or 'somebody else leads'}",
+                    f"leadership of group {transfer.group} was not transferred: {reason or 'another node leads'}",
                     group=transfer.group,
                 )
 
@@ -179,7 +179,7 @@ class Orders:
         # All that was proposed before stands before it in the log, and is applied when this is.
         outcome = await propose(hosted.handle, bytes(commands.encode(NOTHING)))
         if not isinstance(outcome, Committed):
-            raise Refusal(Reason.NOT_READY, f"group {pause.group} takes no commands now", group=pause.group)
+            raise Refusal(Reason.NOT_READY, f"group {pause.group} is not accepting commands", group=pause.group)
         return [(model, shard.highest_version) for model, shard in hosted.machine.shards.items()]
 
     async def _resume(self, resume: pb.ResumeSteps) -> None:
@@ -188,7 +188,7 @@ class Orders:
         confirmed = leader is not None and await result_of(leader.confirm)
         if leader is None or not leader.resume(resume.cut) or not confirmed:
             raise Refusal(
-                Reason.CONFLICT, f"group {resume.group} had another leader, or went on by itself", group=resume.group
+                Reason.CONFLICT, f"group {resume.group} changed its leader or resumed automatically", group=resume.group
             )
 
 
@@ -197,7 +197,7 @@ async def _outcome(ask: Callable[[Callable[[Any], None]], object], timeout_ms: i
         async with asyncio.timeout(timeout_ms / 1000):
             return await result_of(ask)
     except TimeoutError:
-        raise Refusal(Reason.NOT_READY, f"not done within {timeout_ms} ms; it may be later") from None
+        raise Refusal(Reason.NOT_READY, f"not finished within {timeout_ms} ms; it may still complete") from None
 
 
 def _configuration(data: bytes) -> Configuration:

@@ -122,17 +122,17 @@ class Puller:
         replica = self._leaders.get(group)
         if replica is None:
             if group not in self._groups.layout or group == 0:
-                raise Refusal(Reason.NOT_FOUND, f"no data group has the number {group}", field="group")
+                raise Refusal(Reason.NOT_FOUND, f"data group {group} does not exist", field="group")
             raise self._groups.elsewhere(group)
         status = self._groups.hosted[group].handle.status()
         if status.problem:
-            message = f"this node's replica of group {group} does not run: {status.problem}"
+            message = f"this node's replica of group {group} is not running: {status.problem}"
             raise Refusal(Reason.DAMAGED, message, group=group)
         if status.distrusted:
             message = f"this node's replica of group {group} is being rebuilt: {status.distrusted}"
             raise Refusal(Reason.DAMAGED, message, group=group)
         if status.core is not None and status.core.forgetful:
-            message = f"this node's replica of group {group} may have forgotten entries and is being filled again"
+            message = f"this node's replica of group {group} may have lost entries and is resynchronizing"
             raise Refusal(Reason.DAMAGED, message, group=group)
         return replica
 
@@ -150,7 +150,7 @@ class Puller:
                     return await self._freshness.confirm(group)
                 return await self._freshness.within(group, wanted.bounded_ms)
         except TimeoutError:
-            raise Refusal(Reason.DEADLINE, f"group {group}: the state here was not confirmed in time") from None
+            raise Refusal(Reason.DEADLINE, f"group {group}: this replica's state was not confirmed in time") from None
 
     async def _all_blocks(self, replica: ShardLeader, wanted: Wanted, deadline: float) -> range:
         """Every block of the model in this group, once this replica knows the model."""
@@ -231,10 +231,10 @@ def checked(wanted: Wanted) -> Wanted:
     if wanted.if_newer_than is not None and wanted.if_newer_than >= STEP_MAX:
         raise invalid("if_newer_than", f"less than {STEP_MAX}", wanted.if_newer_than)
     if wanted.exact and wanted.if_newer_than is not None:
-        raise invalid("if_newer_than", "min_version with it; an exact version never is another", "version")
+        raise invalid("if_newer_than", "min_version as well, because an exact version cannot change", "version")
     if wanted.exact and (wanted.linearizable or wanted.bounded_ms):
         field = "linearizable" if wanted.linearizable else "bounded_ms"
-        raise invalid(field, "min_version with it; an exact version has one value on every replica", "version")
+        raise invalid(field, "min_version as well, because an exact version is the same on every replica", "version")
     if wanted.part and not wanted.exact:
         raise invalid("part", "0, or an exact version with it", wanted.part)
     if wanted.linearizable and wanted.bounded_ms:

@@ -55,7 +55,7 @@ class PullLane:
         if isinstance(self._problem, BlockingIOError):
             raise TimeoutError
         if self._over:
-            raise Refusal(Reason.NOT_READY, "the connection for the blocks of this pull broke")
+            raise Refusal(Reason.NOT_READY, "the data connection (lane) of this pull broke")
 
     def close(self) -> None:
         self._threads.close()

@@ -100,7 +100,7 @@ class RankValuesService:
         payload = encode(command)
         outcome = await result_of(partial(leader.handle().propose, payload, crc32c(payload)))
         if isinstance(outcome, Refused) and outcome.busy:
-            raise Refusal(Reason.BUSY, "the log is full at the moment", retry_after_ms=20)
+            raise Refusal(Reason.BUSY, "the log is temporarily full", retry_after_ms=20)
         if isinstance(outcome, Refused) and outcome.full:
             raise disk_full(leader.group)
         if not isinstance(outcome, Committed):
@@ -115,7 +115,7 @@ class RankValuesService:
                 Reason.CONFLICT,
                 f"gather() and track() need a feature that {nodes} may lack: it runs an older version, or has not been "
                 "reachable since this server started",
-                hint=f"start {nodes} with the version of this server",
+                hint=f"upgrade or start {nodes} with this server's version",
             )
 
 

@@ -92,14 +92,16 @@ def admin_request_of(request: pb.ReshapeRequest) -> AdminRequest:
             wanted = request.replace
             address = _address("replace.address", wanted.address) if wanted.address else ""
             if wanted.node == wanted.by and not address:
-                raise invalid("replace.address", f"{wanted.by}=host:port where its new folder runs", "no address")
+                raise invalid(
+                    "replace.address", f"{wanted.by}=host:port of the server with the new data directory", "no address"
+                )
             return ReplaceNode(wanted.node, wanted.by, address)
         case "drain":
             return DrainNode(request.drain.node, request.drain.leaders_only, request.drain.undo)
         case "move":
             wanted_move = request.move
             if wanted_move.from_node == wanted_move.to_node:
-                raise invalid("move.to_node", "another node than from_node", wanted_move.to_node)
+                raise invalid("move.to_node", "a node other than from_node", wanted_move.to_node)
             return MoveReplica(wanted_move.group, wanted_move.from_node, wanted_move.to_node)
         case "cancel":
             return CancelMove(request.cancel.group)

@@ -98,7 +98,7 @@ def test_a_cut_is_taken_again_if_a_model_went_on_before_its_pin_was_placed() -> 
         versions = {1: 5, 2: 5, 3: 5}
         taking, groups = cuts_of(world, Nodes(versions)), Groups(world, versions, runs=1)
         failed = await refused(taking.take(7))
-        assert (failed.retryable, "went on before its pin was placed" in failed.message) == (True, True)
+        assert (failed.retryable, "advanced before its pin was set" in failed.message) == (True, True)
         groups.runs = 0
         assert (await taking.take(7)).models[model.model].pin.step == max(versions.values())
 

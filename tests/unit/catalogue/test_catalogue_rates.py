@@ -86,7 +86,7 @@ def test_a_step_that_is_past_is_refused_with_the_earliest() -> None:
         refusal = await refused(world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, 6))
         assert (refusal.code, refusal.field, refusal.version) == ("FAILED_PRECONDITION", "from_step", 7)
         assert not refusal.retryable
-        assert "expected 7 (the earliest there can be now)" in refusal.message
+        assert "expected 7 (the earliest possible step)" in refusal.message
         assert world.machine.models[model.model].rates == ()
 
     run(story)

@@ -44,10 +44,10 @@ def test_tokens_are_restored_the_first_one_being_who_can_make_the_others() -> No
 def test_tokens_that_would_lock_people_out_are_refused() -> None:
     async def story(world: World) -> None:
         service = BackupService(world.leader, world.machine, secured=True)
-        assert "none of these tokens" in (await refused(service.restore(request(ENDING, READER)))).message
+        assert "no non-expiring admin token" in (await refused(service.restore(request(ENDING, READER)))).message
         await world.leader.commit(ADMIN)
         own = await refused(service.restore(request(AccessToken("dd", bytes(32), Role.ADMIN))))
-        assert own.message == "the cluster has access tokens of its own, such as aa"
+        assert own.message == "the cluster already has access tokens, such as aa"
         plain = BackupService(world.leader, world.machine, secured=False)
         assert "without certificates" in (await refused(plain.restore(request(ADMIN)))).message
         unknown = pb.RestoreRequest(tokens=[pb.AccessToken(token="aa", role=9)])
@@ -64,7 +64,7 @@ def test_history_is_restored_once_all_nodes_know_the_command() -> None:
         history = pb.RestoreHistory(model=model.model, generation=1, rounds=[pb.RoundRecord(round=0, view=2)])
         world.older = [2]
         older = await refused(service.restore(pb.RestoreRequest(history=history)))
-        assert older.message == "an older version runs on node 2, or none since this server started"
+        assert older.message.startswith("an older version may be running on node 2:")
         world.older = []
         fixed = await refused(service.restore(pb.RestoreRequest(history=history)))
         assert fixed.reason is Reason.CONFLICT

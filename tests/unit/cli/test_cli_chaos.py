@@ -27,7 +27,7 @@ def test_all_problems_of_the_flags_at_once(capsys: pytest.CaptureFixture[str], t
     )  # fmt: skip
     said = "\n".join(lines)
     assert "--suite 'quik': expected one of slice, quick, full, soak; did you mean quick?" in said
-    assert "--seed '-1': expected a whole number" in said
+    assert "--seed '-1': expected an integer" in said
     assert f"--out {tmp_path}: exists and is not an empty folder" in said
     assert "'kil_leader' is no kind of fault; did you mean kill_leader?" in said
     assert "unknown flag --repetition; did you mean --repetitions?" in said
@@ -45,7 +45,7 @@ def test_a_plan_is_checked_before_anything_is_started(capsys: pytest.CaptureFixt
 
 
 def test_what_cannot_be_run_at_all_is_refused_with_the_reason(capsys: pytest.CaptureFixture[str]) -> None:
-    assert "rolling_upgrade can't be run: it takes a second, earlier release" in refused(
+    assert "rolling_upgrade cannot run: it takes a second, earlier release" in refused(
         capsys, "run", "--kinds", "rolling_upgrade"
     )[0]  # fmt: skip
 
@@ -82,7 +82,7 @@ def test_the_exit_code_says_whether_a_check_failed(
     assert said.out.startswith('{"faults": 1,')
     assert asked[0].replay == "paramserver chaos run --kinds kill_leader --repetitions 2 --seed 7"
     assert (asked[0].replay in said.err.splitlines()[-1]) is not sound
-    assert ("logs and data folders: /x" in said.err) is not sound
+    assert ("logs and server data: /x" in said.err) is not sound
     assert (tmp_path / "chaos.json").exists()
     assert chaos.RUN.name == "chaos run"
 
@@ -94,4 +94,4 @@ def test_a_folder_that_cannot_be_made_is_said_and_nothing_is_started(
     lines = refused(capsys, "run", "--kinds", "kill_leader", "--out", str(tmp_path / "file" / "out"))
     assert "--out" in lines[0]
     assert "Not a directory" in lines[0]
-    assert "a folder that can be made" in lines[1]
+    assert "a writable directory" in lines[1]

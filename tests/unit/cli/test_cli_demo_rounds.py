@@ -29,7 +29,7 @@ def test_other_bits_end_with_a_problem_and_an_exit_code(capsys: pytest.CaptureFi
     told = stream.getvalue()
     for words in (
         "The demo failed",
-        "worker 1 killed: training waited 512 ms",
+        "worker 1 killed: training stalled for 512 ms",
         "bit-identical: no",
         "problem: server 1",
     ):
@@ -40,4 +40,4 @@ def test_other_bits_end_with_a_problem_and_an_exit_code(capsys: pytest.CaptureFi
 
 def test_flags_of_the_other_demo_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["demo", "--rounds", "--steps", "100"]) == codes.USAGE
-    assert "--steps is for the demo without --rounds" in capsys.readouterr().err
+    assert "--steps cannot be used with --rounds" in capsys.readouterr().err

@@ -45,7 +45,7 @@ def test_all_problems_at_once() -> None:
     assert problems == [
         "unknown flag --mebmers; did you mean --members?",
         "unexpected argument 'stray'",
-        "--node 'zero': expected a whole number from 1 to 65535",
+        "--node 'zero': expected an integer from 1 to 65535",
         "--members is missing: all nodes",
         "--rate needs a value (RATE): a rate",
         "--kind 'fsat': expected one of fast, slow; did you mean fast?",
@@ -131,7 +131,7 @@ def test_servers_may_come_from_the_environment(command: entry.Command, monkeypat
     assert found()[0]["servers"] == ("a:1", "b:2")
     assert found("--servers", "c:3")[0]["servers"] == ("c:3",)
     monkeypatch.setenv("PARAMSERVER_SERVERS", "here")
-    assert "PARAMSERVER_SERVERS 'here' of the environment: expected host:port" in found()[1][0]
+    assert "PARAMSERVER_SERVERS 'here' in the environment: expected host:port" in found()[1][0]
 
 
 def test_names_are_utf_8_whatever_the_locale_is() -> None:

@@ -85,8 +85,8 @@ def test_list_tells_members_moves_and_what_is_in_their_way(
     ]
     assert out[3:] == [
         "group 1: replica 65536 on node 4 is catching up as a learner: it lacks 5 bytes",
-        "group 2: replica 65536 on node 4 is being given up",
-        "group 1: replica 9 on node 3 is no member and waits to be deleted",
+        "group 2: replica 65536 on node 4 is being cancelled",
+        "group 1: replica 9 on node 3 is no longer a member and will be deleted",
     ]
 
 
@@ -145,7 +145,7 @@ def test_show_of_what_is_not_there(
 
 def test_a_replica_that_was_removed_and_one_whose_disk_stands_are_marked() -> None:
     marks = groups.marks(replace(STATE, joint=False, transferee=3, removed=True, storage_stalled=True, quiesced=True))
-    assert marks == "handing over to replica 3, DISK STALLED, removed, asleep"
+    assert marks == "transferring leadership to replica 3, DISK STALLED, removed, asleep"
 
 
 def test_a_replica_that_is_rebuilt_has_no_disk_that_stands_still() -> None:
@@ -172,7 +172,7 @@ def test_move_is_done_when_nothing_moves_and_the_member_is_there(admin: Scripted
 def test_move_that_somebody_gave_up_is_not_waited_for(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     admin.views = (replace(WHOLE, moves=(move(7, 1, 3, 4, cancelled=True),)), WHOLE)
     assert command("group", "move", "1", "--from", "3", "--to", "4") == codes.REFUSED
-    assert "was given up; node 3 keeps its replica" in capsys.readouterr().err
+    assert "was cancelled; node 3 keeps its replica" in capsys.readouterr().err
 
 
 def test_cancel_is_done_when_the_move_is_gone(admin: ScriptedAdmin) -> None:
@@ -206,4 +206,4 @@ def test_wrong_flags_ask_nobody(
 def test_who_lacks_a_token_is_not_asked_whether_the_servers_run() -> None:
     shown = groups.unanswered([Unreachable("a:1", "UNAUTHENTICATED: the caller shows no token")])
     assert "PARAMSERVER_ACCESS_TOKEN" in shown.hint
-    assert "are the servers running" in groups.unanswered([Unreachable("a:1", "connection refused")]).hint
+    assert "that the servers are running" in groups.unanswered([Unreachable("a:1", "connection refused")]).hint

@@ -124,7 +124,7 @@ def test_ranks_come_from_the_launcher_torchrun_or_the_caller() -> None:
     assert rank_from_environment(None, None, {**torchrun, **ours}) == (1, 3)
     assert rank_from_environment(0, None, ours) == (0, 3)
     assert rank_from_environment(0, 2, {"RANK": "x"}) == (0, 2)
-    with pytest.raises(InvalidArgument, match="RANK='x' in the environment; expected a whole number"):
+    with pytest.raises(InvalidArgument, match="RANK='x' in the environment; expected an integer"):
         rank_from_environment(None, None, {"RANK": "x"})
 
 
@@ -138,7 +138,7 @@ def test_gpus_are_counted_as_cuda_does_and_each_rank_is_told_of_its_own(tmp_path
     assert launch_gpus.line(8, 0) is None
     assert launch_gpus.line(1, 8) == "GPU 0 of 8 for rank 0, by LOCAL_RANK"
     assert launch_gpus.line(8, 8) == "GPU 0 to 7 of 8 for rank 0 to 7, by LOCAL_RANK"
-    assert launch_gpus.line(8, 3) == "8 workers share 3 GPUs: rank R has GPU R % 3; -n 3 gives each its own"
+    assert launch_gpus.line(8, 3) == "8 workers share 3 GPUs: rank R uses GPU R % 3; use -n 3 for one worker per GPU"
 
 
 def test_the_launcher_says_whose_each_gpu_is(
@@ -147,7 +147,7 @@ def test_the_launcher_says_whose_each_gpu_is(
     monkeypatch.setattr(launch_gpus, "visible", lambda: 1)
     assert run(["launch", "-n", "2", "--servers", SERVERS, "--", "true"]) == 0
     first, second, *_ = capfd.readouterr().err.splitlines()
-    assert "2 workers, processes" in first
+    assert "started 2 workers, pid" in first
     assert "2 workers share 1 GPU" in second
 
 
@@ -202,7 +202,7 @@ def test_who_fails_for_good_ends_all(ending: str, code: int) -> None:
     done = launched("-n", "3", "--max-restarts", "2", *python(fails))
     assert done.returncode == code, done.stderr
     assert done.stdout.count("[1] failing") == 3
-    assert "no restart left of 2, stopping 2 others" in done.stderr
+    assert "restart limit of 2 reached, stopping 2 workers" in done.stderr
     assert "SIGKILL for" not in done.stderr
 
 
@@ -270,8 +270,8 @@ def test_no_worker_outlives_a_killed_launcher() -> None:
     [
         (["-n", "2", "--servers", SERVERS], "no command: it stands after --"),
         (["-n", "2", "--servers", SERVERS, "--"], "no command: it stands after --"),
-        (["-n", "0", "--servers", SERVERS, "--", "true"], "--workers '0': expected a whole number from 1 to 64"),
-        (["-n", "-1", "--servers", SERVERS, "--", "true"], "--workers '-1': expected a whole number from 1 to 64"),
+        (["-n", "0", "--servers", SERVERS, "--", "true"], "--workers '0': expected an integer from 1 to 64"),
+        (["-n", "-1", "--servers", SERVERS, "--", "true"], "--workers '-1': expected an integer from 1 to 64"),
         (["--servers", "here", "--", "true"], "--servers 'here': expected host:port"),
         (["--", "true"], "--servers is missing, and PARAMSERVER_SERVERS is not set"),
         (["--servers", SERVERS, "--", "pyhton3", "x"], "command 'pyhton3': no such program; did you mean python3?"),
@@ -296,7 +296,7 @@ def test_servers_of_the_environment_are_checked(
 ) -> None:
     monkeypatch.setenv("PARAMSERVER_SERVERS", "here")
     assert run(["launch", "--", "true"]) == 2
-    assert "PARAMSERVER_SERVERS 'here' of the environment: expected host:port" in capsys.readouterr().err
+    assert "PARAMSERVER_SERVERS 'here' in the environment: expected host:port" in capsys.readouterr().err
 
 
 def test_a_script_without_an_interpreter(tmp_path: Path) -> None:
@@ -306,4 +306,4 @@ def test_a_script_without_an_interpreter(tmp_path: Path) -> None:
     done = launched("--servers", SERVERS, "--", str(script))
     assert done.returncode == 2
     assert "Exec format error" in done.stderr
-    assert "hint: a script needs its interpreter" in done.stderr
+    assert "hint: put the interpreter before the script" in done.stderr

@@ -54,7 +54,7 @@ def test_dry_run_says_steps_and_arithmetic_and_asks_for_nothing_else(
 ) -> None:
     assert command("node", "remove", "3", "--dry-run") == codes.OK
     assert capsys.readouterr().out.splitlines() == [
-        "would do, and has done nothing:",
+        "dry run, nothing was changed. Planned steps:",
         f"  {PLANNED.steps[0]}",
         "quorums:",
         f"  {PLANNED.arithmetic[0]}",
@@ -121,7 +121,7 @@ def test_what_takes_longer_goes_on_by_itself(admin: ScriptedAdmin, capsys: pytes
     admin.views = (MOVING,)
     assert command("node", "drain", "3", "--timeout", "0.1") == codes.LATER
     cause, hint = capsys.readouterr().err.splitlines()
-    assert "not done within 0.1 s; it goes on by itself" in cause
+    assert "did not finish within 0.1 s; it continues in the background" in cause
     assert "paramserver group list" in hint
     assert command("node", "drain", "3", "--no-wait") == codes.OK
 
@@ -134,11 +134,11 @@ def test_interrupted_says_whether_it_goes_on(admin: ScriptedAdmin, capsys: pytes
     admin.members = interrupt  # type: ignore[method-assign,assignment]
     assert command("node", "drain", "3") == codes.INTERRUPTED
     cause, hint = capsys.readouterr().err.splitlines()
-    assert "what was recorded goes on by itself" in cause
+    assert "the recorded change continues in the background" in cause
     assert "paramserver group list" in hint
     admin.change = interrupt  # type: ignore[method-assign,assignment]
     assert command("node", "drain", "3") == codes.INTERRUPTED
-    assert "it may have been recorded" in capsys.readouterr().err
+    assert "if the change was recorded" in capsys.readouterr().err
     assert command("node", "drain", "3", "--dry-run") == codes.INTERRUPTED
     assert capsys.readouterr().err == "interrupted\n"
 
@@ -175,7 +175,7 @@ def test_exit_codes_of_refusals(
     [
         (("add", "4"), "NODE '4'"),
         (("add", "4=h:4,5=h:5"), "expected one node"),
-        (("replace", "3", "3"), "the same number needs the address of its new folder: 3=host:port"),
+        (("replace", "3", "3"), "give the address of the restarted server: 3=host:port"),
         (("drain", "1", "--leaders-only", "--undo"), "choose one"),
         (("drain",), "NODE is missing"),
         (("remove", "0"), "a whole number from 1 to 65535"),

@@ -122,7 +122,7 @@ def test_members_moves_and_states_of_nodes_are_told() -> None:
     assert ["2", "h:2", "draining,", "UNREACHABLE", "(refused)"] in rows
     assert ["3", "h:3", "removed"] in rows
     assert ["6", "h:6", "UNREACHABLE", "(refused)"] in rows
-    assert "group 1: replica 65536 on node 4 is taking its place as a voter" in shown
+    assert "group 1: replica 65536 on node 4 is becoming a voter" in shown
     placement = command.as_json(answers, view)["placement"]
     assert [one["state"] for one in placement["nodes"]] == ["no leaders", "draining", "removed", "active"]
     assert placement["moves"][0]["stage"] == "swap"
@@ -130,7 +130,7 @@ def test_members_moves_and_states_of_nodes_are_told() -> None:
 
 def test_without_a_leader_of_group_0_the_rest_is_told() -> None:
     shown = "\n".join(command.lines((NODE,)))
-    assert "group 0 has no leader that answers" in shown
+    assert "group 0 has no reachable leader" in shown
     assert command.as_json((NODE,))["placement"] is None
 
 

@@ -252,4 +252,4 @@ def test_a_least_number_of_workers_is_for_those_that_come_and_go() -> None:
             Command("worker", "", "paramserver.cli.worker"),
             ["--servers=127.0.0.1:7101", "--ranks=4", "--min-workers=3"],
         )
-    assert caught.value.problems == ["--min-workers 3 is for --elastic: otherwise a step waits for all ranks"]
+    assert caught.value.problems == ["--min-workers 3 needs --elastic; without it, a step waits for all ranks"]

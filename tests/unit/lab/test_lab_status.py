@@ -47,7 +47,7 @@ def test_a_node_and_one_that_is_not_there(address: str) -> None:
     assert status.block_states((node, nobody), 1) == {(1, 5): {2: status.BlockSnapshot(1, 5, 7, "ab")}}
     assert node.models[0].shards == (status.ShardSnapshot(1, 5, 1),)
     assert isinstance(nobody, Unreachable)
-    assert nobody.cause == "connection refused: no server listens there"
+    assert nobody.cause == "connection refused: no server is listening"
     assert status.leaders((node, nobody)) == {1: 2}
 
 

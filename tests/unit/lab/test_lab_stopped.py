@@ -41,10 +41,10 @@ def test_a_forgetful_majority_is_told_with_the_arithmetic_and_the_way_out() -> N
     answers = forgetful(1, 3)
     (line,) = stops(answers)
     assert line.startswith(
-        "! group 1 has stopped: 2 of its 3 voters may have forgotten acknowledged entries (nodes 1, 3); 2 are needed. "
-        "Only an operator who accepts the loss can go on"
+        "! group 1 has stopped: 2 of its 3 voters may have lost acknowledged entries (nodes 1, 3); 2 are needed. "
+        "You can resume only by accepting the loss"
     )
-    assert "paramserver wal accept-loss --data-dir ITS_FOLDER --group 1" in line
+    assert "paramserver wal accept-loss --data-dir ITS_DIRECTORY --group 1" in line
     assert line in command.lines(answers)
     (shown,) = command.as_json(answers)["stopped"]
     assert (shown["group"], shown["forgetful"], shown["needed"]) == (1, (1, 3), 2)
@@ -61,10 +61,10 @@ def test_nodes_that_gave_no_answer_are_to_be_started_first() -> None:
     answers = (at(1, forgetful=True), at(2), GONE)
     assert stopped(answers) == (Stopped(group=1, voters=3, needed=2, forgetful=(1,), broken=(), silent=(3,)),)
     (line,) = stops(answers)
-    assert "1 of its 3 voters may have forgotten acknowledged entries (node 1), 1 gave no answer (node 3)" in line
-    assert "Start node 3 first: a sound majority fills the others again by itself. If they are lost, only" in line
+    assert "1 of its 3 voters may have lost acknowledged entries (node 1), 1 did not respond (node 3)" in line
+    assert "Start node 3 first: a healthy majority resynchronizes the others automatically. If they are lost" in line
     (line,) = stops((at(1), GONE))
-    assert "2 of its 3 voters gave no answer (nodes 2, 3); 2 are needed. Start nodes 2, 3 first" in line
+    assert "2 of its 3 voters did not respond (nodes 2, 3); 2 are needed. Start nodes 2, 3 first" in line
     assert "accept-loss" not in line
 
 

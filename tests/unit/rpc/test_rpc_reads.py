@@ -249,7 +249,7 @@ def test_without_a_quorum_a_bounded_pull_is_answered_until_its_bound_has_passed(
 def test_what_was_never_confirmed_is_not_served_as_bounded() -> None:
     async def story(world: World) -> None:
         world.handle.answer = NO_LEADER
-        assert "not confirmed before" in (await world.refusal(bounded_ms=BOUNDED_MS_MAX)).message
+        assert "never been confirmed" in (await world.refusal(bounded_ms=BOUNDED_MS_MAX)).message
         assert not world.replica.reads
 
     run(story)
@@ -260,7 +260,7 @@ def test_an_answer_older_than_the_bound_is_refused() -> None:
         world.handle.answer = ReadIndex(10, age_ms=50)
         refusal = await world.refusal(bounded_ms=20)
         assert refusal.reason is Reason.UNCONFIRMED
-        assert "longer bound" in refusal.hint
+        assert "more staleness" in refusal.hint
 
     run(story)
 

@@ -210,7 +210,10 @@ def test_a_worker_that_takes_none_of_its_replies_is_ended_and_they_are_let_go() 
         world.leader.sinks[0].reply(applied(weights()))
         assert world.service.gauges()["replies_bytes"] == BLOCK
         refusal = await ended(task, call)
-        assert (refusal.reason, refusal.hint) == (Reason.BUSY, "read answers as they come")
+        assert (refusal.reason, refusal.hint) == (
+            Reason.BUSY,
+            "read responses as they arrive, or raise --reader-timeout-ms",
+        )
         assert refusal.retry_after_ms > 0
         assert world.leader.streams[0].closed
         gauges = world.service.gauges()
@@ -243,7 +246,7 @@ def test_pulls_that_are_not_read_hold_their_room_and_others_are_turned_away_with
         assert refusal.retry_after_ms > 0
         next_one.reads.set()
         stood_still = await ended(first, slow)
-        assert stood_still.hint == "read answers as they come"
+        assert stood_still.hint == "read responses as they arrive, or raise --reader-timeout-ms"
         await second
         assert next_one.written == 1
         assert world.service.gauges()["pulls_bytes"] == 0

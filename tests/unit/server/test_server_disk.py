@@ -63,9 +63,9 @@ def test_damage_is_said_and_the_server_starts(tmp_path: Path, caplog: pytest.Log
     assert disk.recovery.groups[1].forgetful
     assert f"segment {int(Path(path).stem, 16)} offset" in caplog.text
     assert "group 1: " in caplog.text
-    assert "it neither votes nor serves until its group has filled it again" in caplog.text
-    assert caplog.text.count("until its group has filled it again") == 1, "said twice"
-    assert "nothing that counts was lost" not in caplog.text
+    assert "it neither votes nor serves until its group has resynchronized it" in caplog.text
+    assert caplog.text.count("until its group has resynchronized it") == 1, "said twice"
+    assert "no needed data was lost" not in caplog.text
 
 
 def test_damage_that_costs_nothing_is_said_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -74,4 +74,4 @@ def test_damage_that_costs_nothing_is_said_so(tmp_path: Path, caplog: pytest.Log
     with caplog.at_level(logging.WARNING):
         disk = start(config)
     assert [entry.index for entry in disk.recovery.groups[1].entries] == [1, 2, 3, 4, 5]
-    assert "nothing that counts was lost with it" in caplog.text
+    assert "no needed data was lost" in caplog.text

@@ -256,13 +256,13 @@ def test_it_is_off_unless_asked_for_and_refused_where_others_could_reach_it() ->
         node=1, members=members, data_dir="d", listen="0.0.0.0:7001", allow_remote=True, fault_injection="s"
     )
     assert elsewhere.validate() == [
-        "fault_injection is for tests on one machine, and 0.0.0.0:7001 is not loopback; leave it out"
+        "fault_injection is only for tests on one machine, and 0.0.0.0:7001 is not loopback; remove the flag"
     ]
     peers = NodeConfig(
         node=1, members=members, data_dir="d", peer_listen="0.0.0.0:7009", allow_remote=True, fault_injection="s"
     )
     assert peers.validate() == [
-        "fault_injection is for tests on one machine, and 0.0.0.0:7009 is not loopback; leave it out"
+        "fault_injection is only for tests on one machine, and 0.0.0.0:7009 is not loopback; remove the flag"
     ]
     (problem,) = NodeConfig(node=1, members=members, data_dir="d", fault_injection="s" * 108).validate()
     assert "108 bytes" in problem
