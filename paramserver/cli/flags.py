@@ -38,6 +38,10 @@ class Flag(NamedTuple):
     """Another name: one dash, one letter."""
     environment: str = ""
     """A variable whose value is used if the flag is not given."""
+    section: str = ""
+    """The heading under which `--help` lists the flag."""
+    describe_default: Callable[[], str] | None = None
+    """For a default that other code declares and applies. Only `--help` calls it, so it may import that code."""
 
     @property
     def key(self) -> str:
@@ -83,20 +87,29 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
             return str(action.metavar or default_metavar)
         return super()._format_args(action, default_metavar)
 
+    def _get_help_string(self, action: argparse.Action) -> str | None:
+        describe = getattr(action, "describe_default", None)
+        default = describe() if describe else ""
+        return f"{action.help} (default {default})" if default else action.help
+
 
 def add(parser: argparse.ArgumentParser, flags: Sequence[Flag]) -> None:
+    titles = dict.fromkeys(flag.section for flag in flags if flag.section)
+    sections = {title: parser.add_argument_group(title) for title in titles}
     for flag in flags:
+        section = sections.get(flag.section, parser)
         if flag.convert is None:
-            parser.add_argument(flag.name, action="store_true", help=flag.help, default=False)
+            section.add_argument(flag.name, action="store_true", help=flag.help, default=False)
             continue
         shown = "" if flag.default is None else f" (default {flag.default})"
         if flag.required:
             shown = f" (required, or {flag.environment} in the environment)" if flag.environment else " (required)"
         text = (flag.help + shown).replace("%", "%%")
         names = [flag.short, flag.name] if flag.short else [flag.name]
-        parser.add_argument(
+        action = section.add_argument(
             *names, nargs="?", const=NO_VALUE, default=None, metavar=flag.metavar or flag.key.upper(), help=text
         )
+        vars(action)["describe_default"] = flag.describe_default
 
 
 def read(
@@ -288,22 +301,13 @@ SERVERS = Flag(
 )
 """For every command that talks to a cluster."""
 TLS = (
-    Flag(
-        "--tls-ca",
-        "the cluster's CA certificate (PEM), for mutual TLS",
-        path,
-        metavar="FILE",
-        environment="PARAMSERVER_TLS_CA",
-    ),
-    Flag(
-        "--tls-cert",
-        "this process's certificate (PEM); see paramserver certs create",
-        path,
-        metavar="FILE",
-        environment="PARAMSERVER_TLS_CERT",
-    ),
-    Flag("--tls-key", "the private key of --tls-cert", path, metavar="FILE", environment="PARAMSERVER_TLS_KEY"),
-)
+    Flag("--tls-ca", "the cluster's CA certificate (PEM), for mutual TLS", path, metavar="FILE",
+         environment="PARAMSERVER_TLS_CA", section="security"),
+    Flag("--tls-cert", "this process's certificate (PEM); see paramserver certs create", path, metavar="FILE",
+         environment="PARAMSERVER_TLS_CERT", section="security"),
+    Flag("--tls-key", "the private key of --tls-cert", path, metavar="FILE", environment="PARAMSERVER_TLS_KEY",
+         section="security"),
+)  # fmt: skip
 """For the same commands, which get them by themselves, and for servers."""
 
 

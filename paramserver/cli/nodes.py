@@ -31,7 +31,7 @@ def _list(values: flags.Values) -> int:
          str(node.leads), escape(node.node_uuid)[:12], "" if node.knows_directory else "not notified yet")
         for node in view.nodes
     ]  # fmt: skip
-    print("\n".join(listing(("node", "address", "answers", "state", "replicas", "leads", "folder", "note"), rows)))
+    print("\n".join(listing(("node", "address", "reachable", "state", "replicas", "leads", "directory", "note"), rows)))
     return codes.OK
 
 

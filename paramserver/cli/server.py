@@ -11,163 +11,124 @@ from __future__ import annotations
 import argparse
 import contextlib
 import re
+from functools import partial
 from pathlib import Path
 
 from paramserver.cli import blas, codes, flags, paths, settings
 from paramserver.cli.flags import Flag, Told
 
 DESCRIPTION = """\
-Run one node. The first start of a cluster needs all members up once; afterwards a majority of them is enough.
-Prints one line `ready node=... address=... cluster=...` on standard output when it serves; logs go to standard
+Run one server (node) of a cluster. All members must be up for the first start; after that, a majority is enough.
+The server prints `ready node=... address=... cluster=...` to standard output when it is ready, and logs to standard
 error."""
 EPILOG = """\
 example, in three terminals (N = 1, 2, 3):
   paramserver server --node N --data-dir data/N \\
     --members 1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
 
-a fourth, later; the member list stays what the cluster was begun with:
+add a fourth node later, with the original member list:
   paramserver server --node 4 --join 127.0.0.1:7104 --data-dir data/4 \\
     --members 1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
   paramserver node add 4=127.0.0.1:7104 --servers 127.0.0.1:7101
 
-each flag is also a key of the file that --config names, without its dashes in front, and a variable such as
-PARAMSERVER_DATA_DIR; a flag counts more than its variable, and that more than the file
+Each flag is also an environment variable (PARAMSERVER_DATA_DIR) and a key of the --config file (data-dir).
+Flags override variables, which override the file.
 """
-_MS = 3_600_000
 GROUPS_MAX = 256
-"""As in catalogue.bootstrap, which is not imported for a command's help."""
-_BYTES = 2**40
-FLAGS = (
-    Flag("--config", "a file in TOML that sets what flags do not", flags.path, metavar="FILE"),
-    Flag("--check-config", "say all that is wrong with the configuration, and start nothing"),
+"""As in catalogue.bootstrap, which must not be imported before the flags are checked."""
+
+
+def _address(name: str, text: str) -> Flag:
+    return Flag(name, text, flags.endpoint, metavar="HOST:PORT")
+
+
+def _ms(name: str, text: str, least: int = 1) -> Flag:
+    return Flag(name, text, flags.integer(least, 3_600_000), metavar="MS")
+
+
+def _bytes(name: str, text: str, least: int = 1) -> Flag:
+    return Flag(name, text, flags.integer(least, 2**40), metavar="BYTES")
+
+
+def _count(name: str, text: str) -> Flag:
+    return Flag(name, text, flags.integer(1, 2**40), metavar="N")
+
+
+def _section(title: str, *members: Flag) -> list[Flag]:
+    return [flag._replace(section=title, describe_default=partial(_default, flag)) for flag in members]
+
+
+def _default(flag: Flag) -> str:
+    """The flag's default for `--help`. `NodeConfig` is the only place that declares it."""
+    from paramserver.server.config import NodeConfig
+
+    value = getattr(NodeConfig(node=0), flag.key, None)
+    if not value:
+        return ""
+    return f"{value}, {value >> 20} MiB" if flag.metavar == "BYTES" and value % 2**20 == 0 else str(value)
+
+
+COMMON = _section(
+    "common",
     Flag("--node", "this server's number in --members", flags.integer(1, 65535), metavar="N", required=True),
-    Flag("--members", "all servers, the same list on each", flags.members, metavar="1=HOST:PORT,...", required=True),
-    Flag("--data-dir", "this node's folder, made when missing", flags.path, metavar="DIR", required=True),
-    Flag(
-        "--join",
-        "this server's address, if it comes after the cluster was begun (or with an empty folder): it waits "
-        "until `paramserver node add` or `replace` admits it",
-        flags.endpoint,
-        metavar="HOST:PORT",
-    ),
-    Flag(
-        "--groups",
-        "data groups, over which models are spread; the same on each server, and for good [one a member]",
-        flags.integer(1, GROUPS_MAX),
-        metavar="N",
-    ),
-    Flag("--token", "sets clusters with the same members apart", flags.name_value, metavar="TEXT"),
-    Flag("--listen", "address to bind, if not the one in --members", flags.endpoint, metavar="HOST:PORT"),
-    Flag(
-        "--peer-listen",
-        "address to bind for what nodes say to each other [any free port beside --listen]",
-        flags.endpoint,
-        metavar="HOST:PORT",
-    ),
-    Flag(
-        "--lane-listen",
-        "address to bind for the connections on which workers' gradients and weights travel [any free port beside "
-        "--listen]",
-        flags.endpoint,
-        metavar="HOST:PORT",
-    ),
-    Flag(
-        "--metrics-listen",
-        "address to bind for HTTP: a page that shows the cluster, /metrics for Prometheus, /healthz, /readyz [none]",
-        flags.endpoint,
-        metavar="HOST:PORT",
-    ),
-    Flag(
-        "--dial",
-        "addresses of other nodes at which this one dials another instead, a proxy or a tunnel",
-        flags.detours,
-        metavar="HOST:PORT=HOST:PORT,...",
-    ),
-    Flag("--allow-remote", "bind an address that is not loopback although there are no certificates"),
-    Flag("--require-tls", "do not start without certificates"),
-    Flag(
-        "--fault-injection",
-        "for tests only: make a Unix socket there by which this server's disk, clock, lanes and interpreter can be "
-        "made to fail; only with an address of loopback",
-        flags.path,
-        metavar="SOCKET",
-    ),
-    Flag("--heartbeat-ms", "between a leader's heartbeats [50]", flags.integer(1, _MS), metavar="MS"),
-    Flag("--election-timeout-ms", "silence before a follower campaigns [300]", flags.integer(1, _MS), metavar="MS"),
-    Flag(
-        "--prefer-after-ms",
-        "how long a group's first server must be well before it leads again; 0: it need not [5000]",
-        flags.integer(0, _MS),
-        metavar="MS",
-    ),
-    Flag("--lease-ms", "how long a silent worker keeps its rank [10000]", flags.integer(1, _MS), metavar="MS"),
-    Flag(
-        "--token-trust-ms",
-        "how long access tokens are honoured without word from group 0's leader, which may have revoked them; 0: for "
-        "ever [300000]",
-        flags.integer(0, _MS),
-        metavar="MS",
-    ),
-    Flag(
-        "--durability",
-        "when updates are acknowledged: fsync, once a majority has them on disk; replicated, once a majority has "
-        "written them: lost when a majority of machines stops at once; the same on all nodes [fsync]",
-        flags.text_value,
-        metavar="MODE",
-    ),
-    Flag(
-        "--zone",
-        "label of where this server stands (a rack, a data centre): workers of the same zone may prefer it for pulls",
-        flags.name_value,
-        metavar="LABEL",
-    ),
-    Flag("--segment-bytes", "size of a segment of the log", flags.integer(1, _BYTES), metavar="BYTES"),
-    Flag("--snapshot-log-bytes-min", "no snapshot for less log than this", flags.integer(0, _BYTES), metavar="BYTES"),
-    Flag(
-        "--snapshot-log-bytes-max",
-        "a snapshot at the latest for so much log, or the state's size [512 MiB]",
-        flags.integer(1, _BYTES),
-        metavar="BYTES",
-    ),
-    Flag("--window-blocks", "blocks of a model summed at once, a group [16]", flags.integer(1, _BYTES), metavar="N"),
-    Flag("--window-bytes", "contributions in open sums [256 MiB]", flags.integer(1, _BYTES), metavar="BYTES"),
-    Flag(
-        "--uncommitted-bytes-max",
-        "log of a group that is not committed yet [64 MiB]",
-        flags.integer(1, _BYTES),
-        metavar="BYTES",
-    ),
-    Flag(
-        "--stream-window-bytes",
-        "what may be sent ahead on a stream that is not read [4 MiB]",
-        flags.integer(1, _BYTES),
-        metavar="BYTES",
-    ),
-    Flag("--streams-max", "push streams [384]", flags.integer(1, _BYTES), metavar="N"),
-    Flag("--pulls-max", "pulls at a time [1536]", flags.integer(1, _BYTES), metavar="N"),
-    Flag("--calls-max", "calls and streams of clients at a time [6144]", flags.integer(1, _BYTES), metavar="N"),
-    Flag("--connections-max", "connections of clients at a time [1536]", flags.integer(1, _BYTES), metavar="N"),
-    Flag(
-        "--identity-percent",
-        "how much of these four one token may take, or without tokens one certificate or host [67]",
-        flags.integer(1, 100),
-        metavar="PERCENT",
-    ),
-    Flag("--pulls-bytes-max", "blocks being written to pulls [256 MiB]", flags.integer(1, _BYTES), metavar="BYTES"),
-    Flag(
-        "--replies-bytes-max",
-        "weights that wait to be written to push streams [256 MiB]",
-        flags.integer(1, _BYTES),
-        metavar="BYTES",
-    ),
-    Flag(
-        "--reader-timeout-ms",
-        "a reader that takes nothing for so long is ended [10000]",
-        flags.integer(1, _MS),
-        metavar="MS",
-    ),
-    *flags.TLS,
-)
+    Flag("--members", "the cluster's initial servers, the same on every node", flags.members,
+         metavar="1=HOST:PORT,...", required=True),
+    Flag("--data-dir", "this node's data directory, created if missing", flags.path, metavar="DIR", required=True),
+    Flag("--config", "read settings from this TOML file", flags.path, metavar="FILE"),
+    Flag("--check-config", "report all configuration errors and exit"),
+    _address("--join", "this server's address, if it joins an existing cluster; it waits until `paramserver node add` "
+             "or `node replace` admits it"),
+    Flag("--groups", "number of data groups that models are sharded over; the same on every node, and permanent "
+         "[one per member]", flags.integer(1, GROUPS_MAX), metavar="N"),
+    Flag("--token", "a name that distinguishes clusters with the same --members; not an access token",
+         flags.name_value, metavar="TEXT"),
+    Flag("--durability", "acknowledge an update once a majority has synced it to disk (fsync), or has only written it "
+         "(replicated, which can lose updates if a majority of machines fails at once); the same on every node",
+         flags.text_value, metavar="MODE"),
+    Flag("--zone", "this server's location, such as a rack; workers in the same zone can prefer it for pulls",
+         flags.name_value, metavar="LABEL"),
+    _address("--listen", "address to bind [this node's address in --members]"),
+    _address("--peer-listen", "address to bind for traffic between nodes [a free port on the host of --listen]"),
+    _address("--lane-listen", "address to bind for workers' data connections (lanes), which carry gradients and "
+             "weights [a free port on the host of --listen]"),
+    _address("--metrics-listen", "address to bind for HTTP: the monitoring page, /metrics, /healthz and /readyz [off]"),
+    Flag("--dial", "reach other nodes through a proxy or tunnel, as NODE_ADDRESS=PROXY_ADDRESS", flags.detours,
+         metavar="HOST:PORT=HOST:PORT,..."),
+)  # fmt: skip
+SECURITY = _section(
+    "security",
+    Flag("--require-tls", "fail to start without certificates"),
+    Flag("--allow-remote", "allow binding a non-loopback address without TLS; only for trusted networks"),
+    _ms("--token-trust-ms", "how long to accept access tokens while cut off from the metadata group's leader, which "
+        "may have revoked them; 0 means no limit", 0),
+    Flag("--identity-percent", "share of the stream, pull, call and connection limits that one token (or else one "
+         "certificate or host) may use", flags.integer(1, 100), metavar="PERCENT"),
+    Flag("--fault-injection", "for tests on loopback only: create a Unix socket for injecting disk, clock, connection "
+         "and interpreter faults", flags.path, metavar="SOCKET"),
+)  # fmt: skip
+TUNING = _section(
+    "tuning",
+    _ms("--heartbeat-ms", "interval between a leader's heartbeats"),
+    _ms("--election-timeout-ms", "how long a follower waits for its leader before starting an election"),
+    _ms("--prefer-after-ms", "how long a group's preferred node must be healthy before it leads again; 0 disables "
+        "this", 0),
+    _ms("--lease-ms", "how long an unresponsive worker keeps its rank"),
+    _ms("--reader-timeout-ms", "disconnect a client that reads no pending response for this long"),
+    _bytes("--segment-bytes", "size of a write-ahead log segment"),
+    _bytes("--snapshot-log-bytes-min", "minimum log growth between snapshots", 0),
+    _bytes("--snapshot-log-bytes-max", "log growth that forces a snapshot, or the state's size if that is larger"),
+    _count("--window-blocks", "maximum blocks being summed at once, per model and group"),
+    _bytes("--window-bytes", "maximum gradient data in incomplete sums"),
+    _bytes("--uncommitted-bytes-max", "maximum uncommitted log per group"),
+    _bytes("--stream-window-bytes", "flow-control window of each stream"),
+    _count("--streams-max", "maximum open push streams"),
+    _count("--pulls-max", "maximum concurrent pulls"),
+    _count("--calls-max", "maximum concurrent client calls and streams"),
+    _count("--connections-max", "maximum client connections"),
+    _bytes("--pulls-bytes-max", "maximum weights queued for pulls"),
+    _bytes("--replies-bytes-max", "maximum weights queued for push streams"),
+)  # fmt: skip
+FLAGS = (*COMMON, *flags.TLS, *SECURITY, *TUNING)
 OF_THE_COMMAND = ("config", "check_config")
 KEYS = tuple(flag.key for flag in FLAGS if flag.key not in OF_THE_COMMAND)
 PLACE = "127.0.0.1:1"
@@ -208,7 +169,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         problems += paths.no_folder(Path(config.data_dir), "--data-dir")
     flags.raise_problems(problems, "server")
     if values["check_config"]:
-        print(f"the configuration of node {config.node} is sound")
+        print(f"the configuration of node {config.node} is valid")
         return codes.OK
 
     from paramserver.server import process

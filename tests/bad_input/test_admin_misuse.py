@@ -114,12 +114,12 @@ def administration(cluster: FakeCluster) -> Administration:
         (healthy, RemoveNode(2), ("has 3 voters", "needs 2; up: ", "without node 2 that leaves 2")),
         (third_is_dead, RemoveNode(2), ("needs 2; up: 1", "without node 2 that leaves 1")),
         (healthy, DrainNode(3), ("needs 2; up: 1, 2, 3", "leaves 2 nodes for 3 replicas", "add a node first")),
-        (third_is_dead, DrainNode(2), ("up: 1, 2;", "leaves 1 node for 3 replicas (node 3 not answering)")),
+        (third_is_dead, DrainNode(2), ("up: 1, 2;", "leaves 1 node for 3 replicas (node 3 not responding)")),
         (one_was_drained, DrainNode(2), ("needs 2; up: ", "leaves 2 nodes for 3 replicas")),
-        (third_is_dead, TransferTo(1, 3), ("node 3 does not answer", "needs 2; up: 1, 2")),
+        (third_is_dead, TransferTo(1, 3), ("node 3 does not respond", "needs 2; up: 1, 2")),
         (learner_on_a_fourth, TransferTo(1, 4), ("node 4 holds a learner of group 1", "only voters lead", "needs 2")),
-        (healthy, MoveReplica(1, 1, 2), ("node 2 holds a replica of group 1 already", "nodes 1, 2, 3")),
-        (healthy, ReplaceNode(3, 2), ("node 2 holds a replica of group 0 already", "needs 2; up: 1, 2, 3")),
+        (healthy, MoveReplica(1, 1, 2), ("node 2 already holds a replica of group 1", "nodes 1, 2, 3")),
+        (healthy, ReplaceNode(3, 2), ("node 2 already holds a replica of group 0", "needs 2; up: 1, 2, 3")),
         (majority_of_a_group_is_dead, MoveReplica(2, 3, 1), ("up: 2", "1 of 3 cannot commit a change of members")),
         (majority_of_a_group_is_dead, DrainNode(2), ("up: 1, 2, 5;", "leaves 2 nodes for 5 replicas")),
         (one_is_being_drained, DrainNode(2), ("group 0 is already being moved, to node 4",)),
@@ -145,12 +145,12 @@ def test_misuse_is_refused_with_the_arithmetic(
 @pytest.mark.parametrize(
     ("wish", "words"),
     [
-        (RemoveNode(9), "no node has the number 9; there are 1, 2, 3"),
-        (DrainNode(9), "there are 1, 2, 3"),
-        (ReplaceNode(3, 9), "no node has the number 9"),
-        (TransferTo(1, 9), "there are 1, 2, 3"),
-        (TransferTo(9, 1), "no group has the number 9"),
-        (MoveReplica(9, 1, 2), "no group has the number 9"),
+        (RemoveNode(9), "node 9 does not exist; known nodes: 1, 2, 3"),
+        (DrainNode(9), "known nodes: 1, 2, 3"),
+        (ReplaceNode(3, 9), "node 9 does not exist"),
+        (TransferTo(1, 9), "known nodes: 1, 2, 3"),
+        (TransferTo(9, 1), "group 9 does not exist"),
+        (MoveReplica(9, 1, 2), "group 9 does not exist"),
         (CancelMove(1), "no replica of group 1 is being moved"),
     ],
 )
@@ -194,8 +194,11 @@ def stub(cluster: Cluster) -> Iterator[Any]:
 @pytest.mark.parametrize(
     ("wish", "words"),
     [
-        (pb.ReshapeRequest(transfer=pb.TransferTo(group=1, to_node=3)), "node 3 does not answer: group 1 has 3 voters"),
-        (pb.ReshapeRequest(drain=pb.DrainNode(node=1)), "leaves 1 node for 3 replicas (node 3 not answering)"),
+        (
+            pb.ReshapeRequest(transfer=pb.TransferTo(group=1, to_node=3)),
+            "node 3 does not respond: group 1 has 3 voters",
+        ),
+        (pb.ReshapeRequest(drain=pb.DrainNode(node=1)), "leaves 1 node for 3 replicas (node 3 not responding)"),
         (pb.ReshapeRequest(remove=pb.RemoveNode(node=1)), "without node 1 that leaves 1"),
     ],
     ids=["transfer to a dead node", "drain", "remove"],
@@ -221,7 +224,7 @@ def test_running_servers_refuse(stub: Any, wish: pb.ReshapeRequest, words: str) 
         (pb.ReshapeRequest(add=pb.AddNode(node=4, address="127.0.0.1:1")), PRECONDITION, "no server responds"),
         (pb.ReshapeRequest(replace=pb.ReplaceNode(node=3, by=3)), "INVALID_ARGUMENT", "replace.address"),
         (pb.ReshapeRequest(move=pb.MoveReplica(group=1, from_node=2, to_node=2)), "INVALID_ARGUMENT", "move.to_node"),
-        (pb.ReshapeRequest(remove=pb.RemoveNode(node=2**32 - 1)), "NOT_FOUND", "there are 1, 2, 3"),
+        (pb.ReshapeRequest(remove=pb.RemoveNode(node=2**32 - 1)), "NOT_FOUND", "known nodes: 1, 2, 3"),
     ],
     ids=["no wish", "no address", "node 0", "nobody there", "no folder", "to itself", "unknown"],
 )
@@ -247,4 +250,4 @@ def test_the_command_line_says_it_in_two_lines_with_the_documented_code(cluster:
     assert "needs 2; up: " in cause
     assert hint.startswith("hint: ")
     unknown = cluster.command("node", "remove", "9")
-    assert (unknown.returncode, "there are 1, 2, 3" in unknown.stderr) == (2, True)
+    assert (unknown.returncode, "known nodes: 1, 2, 3" in unknown.stderr) == (2, True)

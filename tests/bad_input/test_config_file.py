@@ -52,14 +52,14 @@ def test_a_file_as_people_save_it(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes(data)
     done = check(path)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "the configuration of node 1 is sound\n", "")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "the configuration of node 1 is valid\n", "")
 
 
 def test_flags_count_more_than_variables_and_these_more_than_the_file(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_text(SOUND)
-    assert "node 2 is sound" in check(path, PARAMSERVER_NODE="2").stdout
-    assert "node 3 is sound" in check(path, "--node", "3", PARAMSERVER_NODE="2").stdout
+    assert "node 2 is valid" in check(path, PARAMSERVER_NODE="2").stdout
+    assert "node 3 is valid" in check(path, "--node", "3", PARAMSERVER_NODE="2").stdout
     refused = check(path, PARAMSERVER_ALLOW_REMOTE="false")
     assert refused.returncode == 2
     assert "ps-1:7101 is not loopback" in refused.stderr
@@ -76,10 +76,10 @@ def test_all_problems_at_once(tmp_path: Path) -> None:
     said = done.stderr
     assert done.returncode == 2
     for words in (
-        f"node 'first' of {path}: expected an integer from 1 to 65535",
+        f"node 'first' in {path}: expected an integer from 1 to 65535",
         f"key data-dir appears twice in {path}, with - and with _",
-        f"unknown key hart-beat-ms of {path}; did you mean heartbeat-ms?",
-        f"allow-remote 'maybe' of {path}: expected true or false",
+        f"unknown key hart-beat-ms in {path}; did you mean heartbeat-ms?",
+        f"allow-remote 'maybe' in {path}: expected true or false",
         "PARAMSERVER_GROUPS 'many' in the environment: expected an integer",
         "--members is missing",
         "unknown flag --tokn; did you mean --token?",

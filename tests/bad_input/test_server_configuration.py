@@ -177,4 +177,4 @@ def test_a_folder_in_use(tmp_path: Path, address: str) -> None:
 
 def test_a_folder_that_cannot_be_made(tmp_path: Path, address: str) -> None:
     (tmp_path / "file").write_text("not a folder")
-    refused(serve(tmp_path / "file", node=1, members=f"1={address}"), "data folder")
+    refused(serve(tmp_path / "file", node=1, members=f"1={address}"), "data directory")

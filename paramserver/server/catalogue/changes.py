@@ -124,5 +124,5 @@ def other_generation(model: Model, generation: int) -> Refusal:
         expected=str(model.generation),
         received=str(generation),
         epoch=model.generation,
-        hint="a checkpoint has been loaded into it since you opened it; open it again",
+        hint="it was loaded from a checkpoint meanwhile: open it again",
     )

@@ -109,7 +109,7 @@ def test_a_past_step_an_unopened_and_an_unknown_model_are_refused() -> None:
     async def story(world: World) -> None:
         unopened = await world.model()
         early = await refused(world.leader.changes.pin(world.caller(), unopened.model, 1, None))
-        assert "no values yet" in early.message
+        assert "no initial values yet" in early.message
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
         past = await refused(world.leader.changes.pin(world.caller(), model.model, 1, 4))

@@ -28,7 +28,7 @@ def test_all_problems_of_the_flags_at_once(capsys: pytest.CaptureFixture[str], t
     said = "\n".join(lines)
     assert "--suite 'quik': expected one of slice, quick, full, soak; did you mean quick?" in said
     assert "--seed '-1': expected an integer" in said
-    assert f"--out {tmp_path}: exists and is not an empty folder" in said
+    assert f"--out {tmp_path}: exists and is not an empty directory" in said
     assert "'kil_leader' is no kind of fault; did you mean kill_leader?" in said
     assert "unknown flag --repetition; did you mean --repetitions?" in said
     assert lines[-1].startswith("hint: paramserver chaos run --help")
@@ -55,7 +55,7 @@ def test_a_terminal_gets_words_and_figures_that_fit_it() -> None:
     shown = chaos_summary.lines(result(faults=(fault(), fault(stall_ms=90.0), wiped)))
     assert shown[0] == "Nothing was lost: 1 fault in 10 s."
     assert max(map(len, shown)) <= 80
-    assert shown[-2].split() == ["kill_leader", "2", "42", "ms", "90", "ms", "all", "well"]
+    assert shown[-2].split() == ["kill_leader", "2", "42", "ms", "90", "ms", "passed"]
     assert shown[-1].split() == ["kill_catalogue_leader", "1", "15613", "ms", "15613", "ms", "FAILED"]
     failed = chaos_summary.lines(result(problems=("2 updates are lost\x1b[2J",), skipped={"delay": "no links"}))
     assert failed[0].startswith("1 check failed")

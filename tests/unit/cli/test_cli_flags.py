@@ -1,12 +1,16 @@
 """Flags: every problem at once, with what was expected."""
 
 import argparse
+import re
+from dataclasses import fields
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from paramserver.cli import entry, flags
+from paramserver.cli import entry, flags, server
 from paramserver.cli.flags import Flag
+from paramserver.server import config
 
 FLAGS = (
     Flag("--node", "which node", flags.integer(1, 65535), metavar="N", required=True),
@@ -138,3 +142,25 @@ def test_names_are_utf_8_whatever_the_locale_is() -> None:
     assert flags.name_value("模型") == "模型"
     with pytest.raises(ValueError, match="expected text in UTF-8"):
         flags.name_value("\udcff")
+
+
+def test_server_help_has_sections_and_the_defaults_of_the_configuration(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(config, "NodeConfig", partial(config.NodeConfig, lease_ms=4321, segment_bytes=3 << 20))
+    assert entry.run(["server", "--help"]) == 0
+    shown = capsys.readouterr().out
+    common, security, tuning = (
+        " ".join(part.split()) for part in re.split(r"\n(?:common|security|tuning):\n", shown)[1:]
+    )
+    assert "--data-dir DIR" in common
+    assert "--tls-ca FILE" in security
+    assert "keeps its rank (default 4321)" in tuning
+    assert "segment (default 3145728, 3 MiB)" in tuning
+
+
+def test_every_server_setting_has_one_flag() -> None:
+    tls = [flag.key for flag in flags.TLS]
+    settings = [field.name for field in fields(config.NodeConfig) if field.name != "tls"]
+    assert sorted(server.KEYS) == sorted(settings + tls)
+    assert flags.TLS[0] in server.FLAGS, "the entry point recognizes commands with certificates by this flag"

@@ -103,7 +103,7 @@ def test_show(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str
     assert command("group", "show", "1") == codes.OK
     out = capsys.readouterr().out
     assert "leader node 1 (replica 1), term 4" in out
-    assert "configuration of index 80, joint" in out
+    assert "configuration at index 80, joint" in out
     assert ["65536", "4", "incoming", "88"] in [line.split() for line in out.splitlines()]
     assert "41..91" in out
     assert "joint, FORGETFUL" in out
@@ -128,7 +128,7 @@ def test_show_as_json(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFix
     ("answers", "code", "words"),
     [
         ((Unreachable("h:1", "connection refused"),), codes.UNREACHABLE, "h:1: connection refused"),
-        ((NODE,), codes.USAGE, "no node holds a replica of group 9; there are 1"),
+        ((NODE,), codes.USAGE, "no node holds a replica of group 9; known groups: 1"),
     ],
 )
 def test_show_of_what_is_not_there(
@@ -192,7 +192,7 @@ def test_dry_run_of_a_transfer(admin: ScriptedAdmin, capsys: pytest.CaptureFixtu
     [
         (("transfer", "1"), "--to is missing"),
         (("move", "1", "--from", "2", "--to", "2"), "--from and --to are both 2"),
-        (("show", "x"), "a whole number from 0 to 65535"),
+        (("show", "x"), "an integer from 0 to 65535"),
     ],
 )
 def test_wrong_flags_ask_nobody(

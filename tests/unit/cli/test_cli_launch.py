@@ -124,7 +124,7 @@ def test_ranks_come_from_the_launcher_torchrun_or_the_caller() -> None:
     assert rank_from_environment(None, None, {**torchrun, **ours}) == (1, 3)
     assert rank_from_environment(0, None, ours) == (0, 3)
     assert rank_from_environment(0, 2, {"RANK": "x"}) == (0, 2)
-    with pytest.raises(InvalidArgument, match="RANK='x' in the environment; expected an integer"):
+    with pytest.raises(InvalidArgument, match="RANK='x' in the environment; expected a whole number"):
         rank_from_environment(None, None, {"RANK": "x"})
 
 
@@ -235,7 +235,7 @@ def test_a_second_ctrl_c_kills() -> None:
         (pid,) = listening(process, 1)
         assert process.stderr is not None
         process.send_signal(signal.SIGINT)
-        while "passed on" not in process.stderr.readline():
+        while "forwarded to" not in process.stderr.readline():
             pass
         process.send_signal(signal.SIGINT)
         rest(process)

@@ -33,9 +33,9 @@ def test_list(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     admin.views = (replace(WHOLE, nodes=(node(1, leads=1), node(2, up=False, knows_directory=False), gone)),)
     assert command("node", "list") == codes.OK
     head, first, second, third = capsys.readouterr().out.splitlines()
-    assert head.split() == ["node", "address", "answers", "state", "replicas", "leads", "folder", "note"]
+    assert head.split() == ["node", "address", "reachable", "state", "replicas", "leads", "directory", "note"]
     assert first.split() == ["1", "h:1", "up", "active", "1", "1", "ab" * 6]
-    assert second.split() == ["2", "h:2", "DOWN", "active", "1", "0", "ab" * 6, "not", "told", "yet"]
+    assert second.split() == ["2", "h:2", "DOWN", "active", "1", "0", "ab" * 6, "not", "notified", "yet"]
     assert third.split()[:4] == ["3", "h:3", "-", "removed"]
 
 
@@ -178,7 +178,7 @@ def test_exit_codes_of_refusals(
         (("replace", "3", "3"), "give the address of the restarted server: 3=host:port"),
         (("drain", "1", "--leaders-only", "--undo"), "choose one"),
         (("drain",), "NODE is missing"),
-        (("remove", "0"), "a whole number from 1 to 65535"),
+        (("remove", "0"), "an integer from 1 to 65535"),
         (("drain", "1", "--dryrun"), "did you mean --dry-run?"),
     ],
 )

@@ -68,7 +68,7 @@ def test_equal_versions_with_other_digests_are_told() -> None:
 def test_damaged_replica_is_shown() -> None:
     broken = replace(FOLLOWER, groups=(replace(FOLLOWER.groups[0], role="", problem="group 1: damage in segment 3"),))
     text = "\n".join(command.lines((NODE, broken)))
-    assert "up, 1 replica not well" in text
+    assert "up, 1 unhealthy replica" in text
     assert "DAMAGED" in text
     assert "! node 2, group 1: damage in segment 3" in text
 
@@ -117,7 +117,7 @@ def test_members_moves_and_states_of_nodes_are_told() -> None:
     answers = (leading, Unreachable("h:2", "refused"), Unreachable("h:6", "refused"))
     shown = command.lines(answers, view=view)
     rows = [line.split() for line in shown]
-    assert ["1", "1", "1", "5", "node", "4", "enters,", "node", "2", "leaves"] in rows
+    assert ["1", "1", "1", "5", "node", "4", "joining,", "node", "2", "leaving"] in rows
     assert ["1", "h:1", "up,", "no", "leaders", "2", "0.1.0"] in rows
     assert ["2", "h:2", "draining,", "UNREACHABLE", "(refused)"] in rows
     assert ["3", "h:3", "removed"] in rows

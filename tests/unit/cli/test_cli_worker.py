@@ -62,8 +62,8 @@ def test_a_run_is_written_down_and_shown(tmp_path: Path) -> None:
     shown = stream.getvalue()
     assert "step 0/" not in shown, "where a restarted worker goes on is not known before it holds its rank"
     assert "data mnist\\x0a: 90 images of 28 x 28 to train on, 20 held out, 2 classes; digest 01234567\n" in shown
-    assert "* left out: labels: 1 row cut off: 7\n" in shown
-    assert "* step 4 waits (1.5 s): group 2 has no leader\\x0a\n" in shown
+    assert "* skipped: labels: 1 row cut off: 7\n" in shown
+    assert "* step 4 is waiting (1.5 s): group 2 has no leader\\x0a\n" in shown
     assert "* node 3 leads group 2 now\n" in shown
     assert "rank 1 of 2: [####----] step 5/10  loss 0.4000  accuracy 95.00%  0.5 steps/s\n" in shown
 

@@ -278,7 +278,7 @@ def test_one_identity_gets_its_share_of_each_kind_of_place_and_others_find_the_r
             admission.enter("ipv4:10.0.0.1:0")
         for call in range(36):
             admission.enter(f"ipv4:10.0.0.2:{call}")
-        with pytest.raises(Refusal, match="100 connections are served by this node, its bound"):
+        with pytest.raises(Refusal, match="limit reached: 100 connections are served by this node"):
             admission.enter("ipv4:10.0.0.2:36")
         assert (admission.calls, admission.connections) == (136, 100)
 

@@ -1,4 +1,4 @@
-"""Clients that are gone, over real gRPC: neither a defect of the server nor a refusal, and nothing of them stays."""
+"""Clients that are gone, over real gRPC: neither a bug in the server nor a refusal, and nothing of them stays."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ def test_a_write_that_fails_for_a_client_who_is_there_is_a_defect(
 
     async def story() -> None:
         counters, context = Counters(), Context()
-        with pytest.raises(grpc.aio.AbortError, match="a defect of the server"):
+        with pytest.raises(grpc.aio.AbortError, match="a bug in the server"):
             await Calls(counters).stream(handler).stream_stream(None, context)
         assert context.status is grpc.StatusCode.INTERNAL
         assert counters.all() == {"calls_broken_off": 1, "refused_internal": 1}

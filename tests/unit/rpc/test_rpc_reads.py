@@ -240,7 +240,7 @@ def test_without_a_quorum_a_bounded_pull_is_answered_until_its_bound_has_passed(
         refusal = await world.refusal(bounded_ms=1000)
         assert (refusal.reason, refusal.code, refusal.field) == (Reason.UNCONFIRMED, "UNAVAILABLE", "bounded_ms")
         assert "last confirmed 11" in refusal.message
-        assert "the bound is 1000 ms" in refusal.message
+        assert "the staleness limit is 1000 ms" in refusal.message
         assert "majority" in refusal.hint
 
     run(story)
@@ -333,7 +333,7 @@ def test_a_replica_that_may_have_forgotten_serves_no_pull_at_all() -> None:
         world.handle.current.core = Core(forgetful=True)
         refusal = await world.refusal()
         assert refusal.reason is Reason.DAMAGED
-        assert "may have forgotten" in refusal.message
+        assert "may have lost entries" in refusal.message
 
     run(story)
 
