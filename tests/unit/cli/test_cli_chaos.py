@@ -31,7 +31,7 @@ def test_all_problems_of_the_flags_at_once(capsys: pytest.CaptureFixture[str], t
     assert f"--out {tmp_path}: exists and is not an empty directory" in said
     assert "'kil_leader' is no kind of fault; did you mean kill_leader?" in said
     assert "unknown flag --repetition; did you mean --repetitions?" in said
-    assert lines[-1].startswith("hint: paramserver chaos run --help")
+    assert lines[-1].startswith("hint: run paramserver chaos run --help")
 
 
 def test_a_plan_is_checked_before_anything_is_started(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -61,7 +61,7 @@ def test_a_terminal_gets_words_and_figures_that_fit_it() -> None:
     assert failed[0].startswith("1 check failed")
     assert failed[-2:] == ["not run: delay: no links", "failed: 2 updates are lost\\x1b[2J"]
     unproven = chaos_summary.lines(result(faults=(fault(invalid="no load", stall_ms=None),)))
-    assert unproven[-1].split() == ["kill_leader", "1", "-", "-", "proves", "nothing"]
+    assert unproven[-1].split() == ["kill_leader", "1", "-", "-", "inconclusive"]
 
 
 @pytest.mark.parametrize("sound", [True, False])
