@@ -113,8 +113,7 @@ nav:
       - operate/nodes.md
       - operate/backup.md
       - operate/disks.md
-      - operate/refusals.md
-      - operate/exit-codes.md
+      - operate/troubleshooting.md
   - Reference:
       - Python API:
           - Overview: api.md

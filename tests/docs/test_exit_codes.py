@@ -7,7 +7,7 @@ from paramserver.cli import codes
 from paramserver.consensus.runtime.threads import EXIT_INVARIANT_BROKEN
 from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "operate" / "exit-codes.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "operate" / "troubleshooting.md"
 
 
 def test_every_exit_code_is_documented() -> None:

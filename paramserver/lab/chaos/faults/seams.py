@@ -8,7 +8,7 @@ from paramserver.lab.errors import DeadlinePassed, LabError
 
 SEAMS = (Need.SEAMS,)
 STORAGE_FAILED = 74
-"""Exit code of a server whose disk failed (docs/operate/exit-codes.md)."""
+"""Exit code of a server whose disk failed (docs/operate/troubleshooting.md)."""
 ENDS_S = 15.0
 FULL_S = 15.0
 
