@@ -43,56 +43,56 @@ class Command(NamedTuple):
 
 
 COMMANDS = (
-    Command("demo", "three servers, two workers, two faults: the same bits as without", "paramserver.cli.demo"),
-    Command("server", "one node of a cluster", "paramserver.cli.server"),
-    Command("worker", "train the bundled model on a cluster, as one rank", "paramserver.cli.worker"),
-    Command("launch", "a training script of yours N times, each with its rank", "paramserver.cli.launch"),
-    Command("certs create", "a CA, and certificates for nodes and clients", "paramserver.cli.certs"),
+    Command(
+        "demo", "train on a local cluster, kill a server and a worker, and verify the result", "paramserver.cli.demo"
+    ),
+    Command("server", "run one server of a cluster", "paramserver.cli.server"),
+    Command("worker", "train a bundled network as one rank", "paramserver.cli.worker"),
+    Command("launch", "run N copies of a training script and restart those that fail", "paramserver.cli.launch"),
+    Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.certs"),
     Command("status", "nodes, groups, leaders, versions, digests", "paramserver.cli.status"),
-    Command("health", "exit code 0 only if every group serves, for scripts", "paramserver.cli.health"),
-    Command("node list", "the nodes of a cluster and their states", "paramserver.cli.nodes:LIST"),
-    Command("node add", "admit a server that waits", "paramserver.cli.nodes:ADD"),
-    Command("node remove", "take a node out that holds nothing", "paramserver.cli.nodes:REMOVE"),
-    Command("node replace", "give a node's replicas to another, or to its new folder", "paramserver.cli.nodes:REPLACE"),
-    Command("node drain", "move leaderships and replicas away from a node", "paramserver.cli.nodes:DRAIN"),
-    Command("group list", "the groups, their members and leaders, and what is moving", "paramserver.cli.groups:LIST"),
-    Command("group show", "one group in full", "paramserver.cli.groups:SHOW"),
-    Command("group transfer", "hand a group's leadership over", "paramserver.cli.groups:TRANSFER"),
+    Command("health", "exit with 0 only if every group has a working leader", "paramserver.cli.health"),
+    Command("node list", "list the nodes and their states", "paramserver.cli.nodes:LIST"),
+    Command("node add", "admit a server that was started with --join", "paramserver.cli.nodes:ADD"),
+    Command("node remove", "remove a node that holds no replicas", "paramserver.cli.nodes:REMOVE"),
+    Command("node replace", "replace a failed node or its data directory", "paramserver.cli.nodes:REPLACE"),
+    Command("node drain", "move leaderships and replicas off a node", "paramserver.cli.nodes:DRAIN"),
+    Command("group list", "list the Raft groups and pending moves", "paramserver.cli.groups:LIST"),
+    Command("group show", "show one group in detail", "paramserver.cli.groups:SHOW"),
+    Command("group transfer", "transfer a group's leadership", "paramserver.cli.groups:TRANSFER"),
     Command("group move", "move a replica to another node", "paramserver.cli.groups:MOVE"),
-    Command("group cancel", "give a move up", "paramserver.cli.groups:CANCEL"),
-    Command("token create", "let somebody read, train or administer", "paramserver.cli.tokens:CREATE"),
-    Command("token list", "the access tokens of a cluster", "paramserver.cli.tokens:LIST"),
-    Command("token revoke", "end a token at once", "paramserver.cli.tokens:REVOKE"),
-    Command("chaos run", "inject faults into a cluster under load, and judge it", "paramserver.cli.chaos:RUN"),
-    Command("chaos soak", "the same for long, and watch servers for growth", "paramserver.cli.chaos:SOAK"),
-    Command("chaos report", "a chaos run as one HTML page with pictures", "paramserver.cli.chaos_report"),
-    Command("model list", "the models of a cluster", "paramserver.cli.models:LIST"),
-    Command("model show", "one model in full", "paramserver.cli.models:SHOW"),
-    Command("model rounds", "who contributed to each round of a model", "paramserver.cli.models:ROUNDS"),
-    Command("model save", "save a model at one step while it trains", "paramserver.cli.models:SAVE"),
-    Command("model load", "load a model that was saved", "paramserver.cli.models:LOAD"),
+    Command("group cancel", "cancel a replica move", "paramserver.cli.groups:CANCEL"),
+    Command("token create", "create an access token", "paramserver.cli.tokens:CREATE"),
+    Command("token list", "list the access tokens", "paramserver.cli.tokens:LIST"),
+    Command("token revoke", "revoke an access token", "paramserver.cli.tokens:REVOKE"),
+    Command("chaos run", "inject faults into a local cluster and check the results", "paramserver.cli.chaos:RUN"),
+    Command("chaos soak", "inject faults for a long time and check for leaks", "paramserver.cli.chaos:SOAK"),
+    Command("chaos report", "render a chaos run as an HTML page", "paramserver.cli.chaos_report"),
+    Command("model list", "list the models", "paramserver.cli.models:LIST"),
+    Command("model show", "show one model in detail", "paramserver.cli.models:SHOW"),
+    Command("model rounds", "list the workers that contributed to each round", "paramserver.cli.models:ROUNDS"),
+    Command("model save", "save a checkpoint while the model trains", "paramserver.cli.models:SAVE"),
+    Command("model load", "load a checkpoint", "paramserver.cli.models:LOAD"),
     Command("model delete", "delete a model on all servers", "paramserver.cli.models:DELETE"),
-    Command("weights list", "what is published, and its versions", "paramserver.cli.weights:LIST"),
-    Command("weights publish", "a file as the newest version", "paramserver.cli.weights:PUBLISH"),
-    Command("weights follow", "say each new version", "paramserver.cli.weights:FOLLOW"),
-    Command("weights mirror", "keep the newest version in a folder", "paramserver.cli.weights:MIRROR"),
+    Command("weights list", "list published weights and their versions", "paramserver.cli.weights:LIST"),
+    Command("weights publish", "publish a checkpoint as the newest version", "paramserver.cli.weights:PUBLISH"),
+    Command("weights follow", "print each new version", "paramserver.cli.weights:FOLLOW"),
+    Command("weights mirror", "keep a directory updated with the newest version", "paramserver.cli.weights:MIRROR"),
     Command("weights rollback", "make an earlier version the newest again", "paramserver.cli.weights:ROLLBACK"),
-    Command("serve", "answer requests from the newest weights, over HTTP", "paramserver.cli.serve"),
-    Command("backup create", "back up a whole cluster while it trains", "paramserver.cli.backup:CREATE"),
-    Command("backup verify", "whether a backup is whole, and what is in it", "paramserver.cli.backup:VERIFY"),
+    Command("serve", "serve predictions from the newest weights over HTTP", "paramserver.cli.serve"),
+    Command("backup create", "back up a cluster while it trains", "paramserver.cli.backup:CREATE"),
+    Command("backup verify", "verify a backup and list its contents", "paramserver.cli.backup:VERIFY"),
     Command("backup restore", "restore a backup into a new cluster", "paramserver.cli.backup:RESTORE"),
-    Command("sim run", "simulate clusters under faults, one a seed, and check them", "paramserver.cli.sim_run"),
-    Command("sim replay", "one seed of the simulator again, exactly", "paramserver.cli.sim_replay"),
-    Command("wal verify", "whether a node's log is whole, without its server", "paramserver.cli.wal_verify"),
-    Command("wal dump", "the records of a node's log, without its server", "paramserver.cli.wal_dump"),
+    Command("sim run", "run the deterministic simulator on a range of seeds", "paramserver.cli.sim_run"),
+    Command("sim replay", "replay one simulator seed", "paramserver.cli.sim_replay"),
+    Command("wal verify", "verify a node's write-ahead log offline", "paramserver.cli.wal_verify"),
+    Command("wal dump", "print the records of a node's write-ahead log", "paramserver.cli.wal_dump"),
     Command(
         "wal accept-loss",
-        "have a stopped node's forgetful replica take part again, naming what is lost",
+        "accept a replica's data loss so that its group can resume",
         "paramserver.cli.wal_accept_loss",
     ),
-    Command(
-        "snapshot verify", "whether a node's snapshots are whole, without its server", "paramserver.cli.snapshot_verify"
-    ),
+    Command("snapshot verify", "verify a node's snapshots offline", "paramserver.cli.snapshot_verify"),
 )
 
 
@@ -109,7 +109,7 @@ class Subcommand(Protocol):
 
 class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        raise UsageProblems([message], f"{self.prog} --help shows the flags")
+        raise UsageProblems([message], f"run {self.prog} --help to list the flags")
 
 
 def run(argv: Sequence[str] | None = None) -> int:
@@ -155,14 +155,14 @@ def _run(words: list[str]) -> int:
         print("interrupted", file=sys.stderr)
         return codes.INTERRUPTED
     except BrokenPipeError:
-        return report(CommandError("nobody reads a pipe any more that this command writes to"))
+        return report(CommandError("the output pipe was closed by its reader"))
     except OSError as error:
         if error.errno == errno.ENOSPC:
             output.drop(sys.stdout)
-            cause = "no space left" + (f": {error.filename}" if error.filename else " where the output goes")
-            return report(CommandError(cause, "make room, then try again"))
+            cause = "no space left" + (f": {error.filename}" if error.filename else " for the output")
+            return report(CommandError(cause, "free disk space, then try again"))
         if error.filename and error.errno in OF_PATHS:
-            return report(CommandError(f"{error.filename}: {error.strerror}", "is it the right path, and this user's?"))
+            return report(CommandError(f"{error.filename}: {error.strerror}", "check the path and its permissions"))
         return _defect(error)
     except Exception as error:
         return _defect(error)
@@ -173,7 +173,9 @@ def _defect(error: Exception) -> int:
         raise error
     cause = f"{type(error).__name__}: {escape(error, 500)}"
     return report(
-        CommandError(cause, "a defect of paramserver; PARAMSERVER_TRACEBACK=1 shows where", code=codes.INTERNAL)
+        CommandError(
+            cause, "this is a bug in paramserver; set PARAMSERVER_TRACEBACK=1 for a traceback", code=codes.INTERNAL
+        )
     )
 
 
@@ -194,7 +196,7 @@ def dispatch(words: list[str]) -> int:
     command = next((one for one in COMMANDS if one.name == name), None)
     if command is None:
         near = flags.did_you_mean(name, [one.name for one in COMMANDS])
-        raise UsageProblems([f"no command '{escape(name)}'{near}"], "paramserver --help shows the commands")
+        raise UsageProblems([f"unknown command '{escape(name)}'{near}"], "run paramserver --help to list the commands")
     return run_command(command, rest)
 
 
@@ -205,9 +207,9 @@ def dispatch_family(name: str, commands: Sequence[Command], words: list[str]) ->
         print(usage(commands))
         return codes.OK
     if not words or words[0] not in known:
-        said = f"no command '{name} {escape(words[0])}'{flags.did_you_mean(words[0], known)}" if words else ""
-        problem = said or f"'{name}' needs one more word: {', '.join(known)}"
-        raise UsageProblems([problem], f"paramserver {name} --help shows the commands")
+        said = f"unknown command '{name} {escape(words[0])}'{flags.did_you_mean(words[0], known)}" if words else ""
+        problem = said or f"'{name}' needs a subcommand: {', '.join(known)}"
+        raise UsageProblems([problem], f"run paramserver {name} --help to list the commands")
     return run_command(commands[known.index(words[0])], words[1:])
 
 
@@ -244,7 +246,7 @@ def run_command(command: Command, words: list[str]) -> int:
             "run it on Linux or in a container (deploy/compose.yaml); the client library and its commands work here",
         )
     if example and not rest:
-        raise UsageProblems(["no command: it stands after --"], f"such as: {example}")
+        raise UsageProblems(["no command to run: put it after --"], f"example: {example}")
     elsewhere = getattr(module, "elsewhere", None)  # of those that have more settings than flags
     told, wrong = elsewhere(parsed) if elsewhere is not None else ({}, [])
     if (adjust := getattr(module, "adjust", None)) is not None:  # for commands in which one flag replaces others
@@ -296,9 +298,20 @@ def report(error: CommandError) -> int:
 
 def usage(commands: Sequence[Command] = COMMANDS) -> str:
     width = max(len(command.name) for command in commands)
-    lines = ["usage: paramserver COMMAND [FLAGS]", "", "A parameter server that cannot lose a step.", "", "commands:"]
+    lines = [
+        "usage: paramserver COMMAND [FLAGS]",
+        "",
+        "A fault-tolerant parameter server, replicated with Raft.",
+        "",
+        "commands:",
+    ]
     lines += [f"  {command.name.ljust(width)}  {command.help}" for command in commands]
-    lines += ["", "paramserver COMMAND --help shows its flags; --version the version.", "", codes.TABLE.rstrip()]
+    lines += [
+        "",
+        "Run paramserver COMMAND --help for a command's flags, or paramserver --version.",
+        "",
+        codes.TABLE.rstrip(),
+    ]
     return "\n".join(lines)
 
 

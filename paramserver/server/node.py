@@ -244,7 +244,9 @@ class Node:
         """Returns once this node serves, or if `stop` is set earlier. Raises `CannotStart`."""
         if self._disk.directory is not None:
             if self._disk.directory.tokens and self._certificates is None:
-                raise CannotStart("this cluster has access tokens, so that its servers need certificates: --tls-cert")
+                raise CannotStart(
+                    "this cluster has access tokens, so that its servers need certificates: set --tls-cert"
+                )
             await self._hosting.remember(self._disk.directory)
             if self._hosting.removed:
                 raise CannotStart(self._was_removed())
@@ -284,9 +286,9 @@ class Node:
     def _was_removed(self) -> str:
         config, uuid = self._config, self._disk.identity.uuid.hex()
         return (
-            f"node {config.node} was removed from the cluster, and its data folder {uuid} never takes part again; to "
-            f"bring the node back, start it with an empty folder and --join {config.address}, then: "
-            f"paramserver node add {config.node}={config.address} --servers ..."
+            f"node {config.node} was removed from the cluster, and its data directory {uuid} is permanently "
+            f"excluded; to bring the node back, start it with an empty directory and --join {config.address}, then "
+            f"run: paramserver node add {config.node}={config.address} --servers ..."
         )
 
     async def _compare_states(self) -> None:
@@ -345,7 +347,7 @@ class Node:
     async def _introduced(self) -> None:
         def waiting(missing: list[NodeId]) -> None:
             names = ", ".join(f"node {node} ({self._config.members[node]})" for node in missing)
-            log.info("a new folder: all members must be up once; waiting for %s", names)
+            log.info("new data directory: all members must be up for the first start; waiting for %s", names)
 
         if self._parts.waiting:
             await self._admitted()
@@ -369,7 +371,7 @@ class Node:
         others = ",".join(address for node, address in sorted(config.members.items()) if node != config.node)
         command = f"paramserver node {what} {config.node}={config.address} --servers {others}"
         while not self._hosting.admitted.is_set():
-            log.warning("waiting to be admitted to the cluster; this admits it: %s", command)
+            log.warning("waiting to be admitted to the cluster; run: %s", command)
             try:
                 async with asyncio.timeout(REMIND_S):
                     await self._hosting.admitted.wait()
@@ -457,8 +459,8 @@ class Node:
             )
         except OSError as error:
             raise CannotStart(
-                f"cannot bind {config.metrics_listen} for --metrics-listen: {error.strerror or error}; stop what "
-                "listens there (ss -ltnp shows it), or name another port"
+                f"cannot bind {config.metrics_listen} for --metrics-listen: {error.strerror or error}; stop the "
+                "process that uses the port (see ss -ltnp), or choose another port"
             ) from None
         except ImportError:
             raise CannotStart(

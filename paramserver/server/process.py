@@ -70,8 +70,8 @@ def run(config: NodeConfig) -> int:
         return EXIT_CONFIGURATION
     if config.open_to_all:
         log.warning(
-            "whoever reaches %s can read and change everything: make certificates (paramserver certs create) and start "
-            "all servers and clients with them; --require-tls refuses to start without",
+            "anyone who can reach %s can read and change all data: create certificates (paramserver certs create) "
+            "and use them on all servers and clients; --require-tls enforces this",
             config.bind,
         )
     log.info(keep_memory())
@@ -91,7 +91,12 @@ def run(config: NodeConfig) -> int:
         if "start new thread" not in str(error):
             raise
         _say(
-            [f"{error}: this user or machine runs as many as it may; raise the limit (ulimit -u, TasksMax= of systemd)"]
+            [
+                (
+                    f"{error}: the thread limit of this user or machine is reached; raise it (ulimit -u, or TasksMax= in "
+                    "a systemd unit)"
+                )
+            ]
         )
         return EXIT_CONFIGURATION
 
@@ -162,4 +167,4 @@ def _injection(config: NodeConfig) -> Injection | None:
     try:
         return Injection(config.fault_injection)
     except OSError as error:
-        raise CannotStart(f"cannot make the socket {config.fault_injection!r}: {error.strerror or error}") from None
+        raise CannotStart(f"cannot create the socket {config.fault_injection!r}: {error.strerror or error}") from None

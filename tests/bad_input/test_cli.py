@@ -71,9 +71,9 @@ def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
     ("words", "told"),
     [
         ((), "usage: paramserver"),
-        (("trian",), "no command 'trian'"),
+        (("trian",), "unknown command 'trian'"),
         (("sever",), "did you mean server?"),
-        (("stat\x1bus",), "no command 'stat\\x1bus'"),
+        (("stat\x1bus",), "unknown command 'stat\\x1bus'"),
         (("status",), "--servers is missing"),
         (("status", "--servers", "localhost"), "expected host:port"),
         (("status", "--servers", "a:1,b:99999"), "b:99999"),
@@ -89,7 +89,7 @@ def test_server_with_a_port_that_is_taken(tmp_path: Path) -> None:
         (("demo", "--codec", "int8"), "expected one of fp32, bf16, fp16"),
         (("demo", "--steps", "100"), "--steps 100"),
         (("demo", "--sead", "1"), "did you mean --seed?"),
-        (("sim",), "needs one more word: run, replay"),
+        (("sim",), "needs a subcommand: run, replay"),
         (("sim", "rnu"), "did you mean run?"),
         (("sim", "run"), "--seeds is missing"),
         (("sim", "run", "--seeds", "7"), "expected A:B"),
@@ -182,7 +182,7 @@ def test_output_that_cannot_be_written_is_told(unbuffered: str) -> None:
         )
     assert done.returncode == 1
     assert b"o space left" in done.stderr
-    assert b"defect" not in done.stderr
+    assert b"is a bug" not in done.stderr
     assert b"Exception ignored" not in done.stderr
 
 
@@ -194,7 +194,7 @@ def test_closed_streams(words: str) -> None:
     command = " ".join((*PARAMSERVER, words))
     done = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&-"], capture_output=True, check=False)
     assert done.returncode == (0 if words == "--help" else 69)
-    assert b"defect" not in done.stderr
+    assert b"is a bug" not in done.stderr
     silent = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&- 2>&-"], check=False)
     assert silent.returncode == done.returncode
 

@@ -57,7 +57,7 @@ def test_a_path_of_the_wrong_kind(
     assert entry.run(words) == codes.USAGE
     said = capsys.readouterr().err
     assert re.search(told, said)
-    assert "defect" not in said
+    assert "is a bug" not in said
     assert sorted(os.listdir(tmp_path)) == ["FILE", "FOLDER"]
 
 
@@ -66,7 +66,7 @@ def test_a_path_of_the_wrong_kind(
     [
         (PermissionError(13, "Permission denied", "/x/plan"), codes.CHECK_FAILED, "/x/plan: Permission denied"),
         (OSError(28, "No space left on device", "/x/a"), codes.CHECK_FAILED, "no space left: /x/a"),
-        (OSError(9, "Bad file descriptor"), codes.INTERNAL, "a defect of paramserver"),
+        (OSError(9, "Bad file descriptor"), codes.INTERNAL, "is a bug in paramserver"),
     ],
 )
 def test_what_the_system_refuses_for_a_path_is_no_defect(

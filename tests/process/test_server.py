@@ -222,7 +222,9 @@ def test_a_wiped_node_is_refused_under_its_old_number(tmp_path: Path) -> None:
         cluster.servers[2].start()
         server = cluster.servers[2]
         command = f"paramserver node replace 2 2={cluster.addresses[2]}"
-        cluster.wait_for(lambda: f"this admits it: {command}" in server.output(), "the command that repairs it", 30)
+        cluster.wait_for(
+            lambda: f"admitted to the cluster; run: {command}" in server.output(), "the command that repairs it", 30
+        )
         assert "it was wiped or replaced" in server.output()
         assert "ready" not in server.output()
         assert "Traceback" not in server.output(), server.output()

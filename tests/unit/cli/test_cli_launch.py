@@ -268,8 +268,8 @@ def test_no_worker_outlives_a_killed_launcher() -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["-n", "2", "--servers", SERVERS], "no command: it stands after --"),
-        (["-n", "2", "--servers", SERVERS, "--"], "no command: it stands after --"),
+        (["-n", "2", "--servers", SERVERS], "no command to run: put it after --"),
+        (["-n", "2", "--servers", SERVERS, "--"], "no command to run: put it after --"),
         (["-n", "0", "--servers", SERVERS, "--", "true"], "--workers '0': expected an integer from 1 to 64"),
         (["-n", "-1", "--servers", SERVERS, "--", "true"], "--workers '-1': expected an integer from 1 to 64"),
         (["--servers", "here", "--", "true"], "--servers 'here': expected host:port"),
