@@ -93,8 +93,8 @@ def run(config: NodeConfig) -> int:
         _say(
             [
                 (
-                    f"{error}: the thread limit of this user or machine is reached; raise it (ulimit -u, or TasksMax= in "
-                    "a systemd unit)"
+                    f"{error}: the thread limit of this user or machine is reached; raise it (ulimit -u, or "
+                    "TasksMax= in a systemd unit)"
                 )
             ]
         )
