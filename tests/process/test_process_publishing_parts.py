@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import tarfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -177,3 +179,69 @@ def test_publishing_and_following_are_awaited(cluster: Cluster) -> None:
             assert (await anext(trained.follow(timeout=30))).version == 1
 
     asyncio.run(story())
+
+
+def publish_part(publisher: paramserver.Publisher, part: int, version: int, value: float, timeout: float = 100) -> None:
+    publisher.publish({f"w{part}": np.full(3, value)}, version=version, timeout=timeout)
+
+
+def await_part(client: paramserver.Client, name: str, version: int) -> None:
+    while all(one.version != version for one in client.describe(name).published):
+        time.sleep(0.02)
+
+
+def leave_part_behind(client: paramserver.Client, name: str, part: int, version: int) -> None:
+    """As a process that dies while it waits for the other part."""
+    with paramserver.Publisher(client, name, part=(part, 2)) as publisher:
+        waiting = publisher._start_publish({f"w{part}": np.full(3, -1.0)}, version, 100)
+        await_part(client, f"{name}@part{part}", version)
+        waiting._job.end()
+
+
+@pytest.mark.timeout(200)
+def test_a_restarted_trainer_replaces_the_parts_of_its_earlier_run(cluster: Cluster) -> None:
+    with paramserver.connect(cluster.endpoints, timeout=60) as client, ThreadPoolExecutor(1) as threads:
+        for version, (left, first) in enumerate([(1, 0), (1, 1), (0, 0)]):
+            leave_part_behind(client, "runs", left, version)
+            with paramserver.Publisher(client, "runs", part=(first, 2)) as early:
+                waiting = threads.submit(publish_part, early, first, version, version)
+                if first == 0:
+                    await_part(client, "runs@part0", version)
+                with paramserver.Publisher(client, "runs", part=(1 - first, 2)) as late:
+                    publish_part(late, 1 - first, version, version)
+                    waiting.result()
+            weights = paramserver.Subscriber(client, "runs").pull()
+            assert (weights.epoch, weights.version, weights["w0"][0], weights["w1"][0]) == (1, *[version] * 3)
+
+
+@pytest.mark.timeout(120)
+def test_a_part_that_waits_is_sent_again_when_part_0_starts(cluster: Cluster) -> None:
+    with paramserver.connect(cluster.endpoints, timeout=60) as client, ThreadPoolExecutor(1) as threads:
+        with paramserver.Publisher(client, "late", part=(1, 2)) as second:
+            waiting = threads.submit(publish_part, second, 1, 1, 1.0)
+            await_part(client, "late@part1", 1)
+            with paramserver.Publisher(client, "late", part=(0, 2)) as first:
+                publish_part(first, 0, 1, 1.0)
+                waiting.result()
+        assert set(paramserver.Subscriber(client, "late").pull()) == {"w0", "w1"}
+
+
+@pytest.mark.timeout(200)
+def test_servers_of_8a74d9f_take_parts_and_leftovers_are_reported(tmp_path: Path) -> None:
+    with tarfile.open(Path(__file__).parents[1] / "compat/release-8a74d9f.tar.xz") as stored:
+        stored.extractall(tmp_path / "release", filter="data")
+    older = replace(CALM, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    with (
+        Cluster(1, folder=tmp_path / "cluster", options=older) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=60) as client,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        parts = [paramserver.Publisher(client, "old", part=(at, 2)) for at in range(2)]
+        list(threads.map(lambda at: publish_part(parts[at], at, 1, 1.0), range(2)))
+        for part in parts:
+            part.close()
+        leave_part_behind(client, "old", 1, 2)
+        with pytest.raises(FailedPrecondition, match=r"older version.*paramserver weights rollback old --to 1"):
+            paramserver.Publisher(client, "old", part=(0, 2))
+        assert entry.run(["weights", "rollback", "old", "--to", "1", "--servers", cluster.endpoints]) == 0
+        paramserver.Publisher(client, "old", part=(0, 2)).close()

@@ -258,6 +258,14 @@ class Catalogue:
         )
         return self._description(await self._command(Method.ROLL_BACK, pb.RollBackRequest(roll_back=wish)))
 
+    async def discard_parts(self, part: Description, lease_epoch: int) -> None:
+        """Drop what all parts have published beyond the version that readers see. Raises FailedPrecondition if a server
+        is too old: such a leader sees a rollback to a version that cannot exist."""
+        wish = pb.RollBack(
+            model=part.model, generation=part.generation, lease_epoch=lease_epoch, version=2**64 - 1, discard=True
+        )
+        await self._command(Method.ROLL_BACK, pb.RollBackRequest(roll_back=wish))
+
     async def create(self, spec: ModelSpec) -> Description:
         request = pb.CreateModelRequest(spec=_checked(spec))
         return self._description(await self._command(Method.CREATE_MODEL, request))

@@ -2,6 +2,9 @@
 
 Each process publishes its part under a name of its own, and so holds a lease of its own. The process of part 0 waits
 until all parts have the version, and then publishes a list of their digests: only with that command readers see it.
+When part 0 starts, it discards all parts that readers cannot see yet, because they may be left over from an earlier run
+of the trainer. Publishers that are still running notice this and send their parts again.
+
 Invariants: what readers see names parts that are there; nobody goes on to the next version before. Must not know: how
 bytes get there.
 """
@@ -9,6 +12,9 @@ bytes get there.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -18,11 +24,18 @@ from paramserver.wire.checksum import digest
 from paramserver.wire.spec import NonFinite
 from paramserver.wire.versions import PARTS, part_name
 from paramserver.worker.cluster.catalogue import PublishedVersion
-from paramserver.worker.errors import InvalidArgument, NotFound
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.contents import Packed, packed
 from paramserver.worker.publish.publishing import Keep, Published, Publishing
 from paramserver.worker.publish.subscriber import LOOK_S, LOOK_S_MAX, NEWS_WAIT_MS, NOTHING, Following
+from paramserver.worker.transport.refusals import LeaseGone
+
+log = logging.getLogger("paramserver")
+
+
+class _Discarded(Exception):
+    """The servers no longer have the part that this publisher sent."""
 
 
 class PartPublishing:
@@ -39,47 +52,125 @@ class PartPublishing:
         self._own = Publishing(to, part_name(name, part), replace(keep, versions=keep.versions + 1))
         self._whole = Publishing(to, name, replace(keep, deltas=0)) if part == 0 else None
         self._layouts: list[bytes] = []
+        self._has_sent = False
 
     async def open(self) -> None:
         await self._own.open()
         if self._whole is not None:
-            try:
+            async with contextlib.AsyncExitStack() as on_error:  # nobody else could publish this part
+                on_error.push_async_callback(self._own.close)
                 await self._whole.open()
-            except BaseException:
-                await self._own.close()  # nobody else could publish this part
-                raise
+                on_error.push_async_callback(self._whole.close)
+                await self._discard_leftovers()
+                on_error.pop_all()
+
+    async def _discard_leftovers(self) -> None:
+        """If a server is too old for that, raise FailedPrecondition for leftovers of a publisher that has ended."""
+        try:
+            await self._own.discard_parts()
+        except (RankTaken, LeaseGone):
+            raise
+        except FailedPrecondition:
+            visible, _ = await self._newest(self.name)
+            for part in range(1, self._parts):
+                version, held = await self._newest(part_name(self.name, part))
+                if version <= visible:
+                    continue
+                cause = (
+                    f"part {part} of version {version} of {self.name!r} may be from an earlier run, and cannot be "
+                    "discarded while a server is unreachable or runs an older version"
+                )
+                if held:  # usually a process of this run that started earlier
+                    log.warning("%s", cause)
+                    continue
+                name = shlex.quote(self.name)
+                command = f"weights rollback {name} --to {visible}" if visible >= 0 else f"model delete {name}"
+                raise FailedPrecondition(cause, f"upgrade all servers, or run: paramserver {command}") from None
+
+    async def _newest(self, name: str) -> tuple[int, bool]:
+        """The newest version of a part or of the whole (-1 if there is none), and whether it has a publisher."""
+        try:
+            found = await self._to.catalogue.describe(name)
+        except NotFound:
+            return -1, False
+        return found.published[-1].version if found.published else -1, found.ranks[0].held
 
     async def publish(self, packing: Callable[[Packed | None], Packed], version: int) -> Published:
         """Returns when readers see all parts."""
-        known = self._own.rollbacks
+        rollbacks = self._own.rollbacks
+        if self._whole is None and not self._has_sent:
+            await self._outwait_leftover(version, rollbacks)
+        while True:
+            leases = self._lease_epochs()
+            try:
+                return await self._publish(packing, version, rollbacks)
+            except RankTaken:
+                raise
+            except _Discarded:
+                pass
+            except (FailedPrecondition, NotFound):  # taking a lease again deletes what was being sent under it
+                if self._lease_epochs() == leases:
+                    raise
+            self._own.forget()
+            await self._own.go_on(rollbacks)
+
+    def _lease_epochs(self) -> list[int]:
+        return [one.lease_epoch for one in (self._own, self._whole) if one is not None]
+
+    async def _outwait_leftover(self, version: int, rollbacks: int) -> None:
+        """An earlier process may have left a version of this part that blocks `version`. Wait until part 0 has either
+        discarded it or made it visible."""
+        look_s = LOOK_S
+        while (own := await self._own.go_on(rollbacks)) and own[-1].version >= version:
+            if own[-1].version <= (await self._newest(self.name))[0]:
+                break
+            self.state = (
+                f"an earlier process left version {own[-1].version} of part {self._part}; "
+                "start the publisher of part 0 again, which discards it"
+            )
+            await asyncio.sleep(look_s)
+            look_s = min(2 * look_s, LOOK_S_MAX)
+        self.state = ""
+        self._own.forget()
+
+    async def _publish(self, packing: Callable[[Packed | None], Packed], version: int, rollbacks: int) -> Published:
         mine = await self._own.publish(packing, version)
+        self._has_sent = True
         if self._whole is None:
-            whole = await self._there(self.name, version, known)
+            whole = await self._there(self.name, mine, rollbacks)
+            if _replaced(mine, (await self._to.catalogue.describe(self._own.name)).published):
+                raise _Discarded
+            self.state = ""
             return replace(mine, epoch=whole.epoch, digest=whole.digest.hex())
-        found = [await self._there(part_name(self.name, part), version, known) for part in range(self._parts)]
+        # Parts are discarded only by a process that has taken this lease, so the list is valid while the lease lasts.
+        lease_epoch = self._whole.lease_epoch
+        found = [await self._there(part_name(self.name, part), mine, rollbacks) for part in range(self._parts)]
+        if _replaced(mine, found[:1]):
+            raise _Discarded
         if (layouts := [one.layout for one in found]) != self._layouts:
             await self._check_names(version)
             self._layouts = layouts
-        published = await self._whole.publish(lambda _: listing(found), version, self._parts)
+        published = await self._whole.publish(lambda _: listing(found), version, self._parts, lease_epoch)
         self.state = ""
         return replace(published, size=mine.size, new_layout=mine.new_layout or published.new_layout)
 
-    async def _there(self, name: str, version: int, rollbacks: int) -> PublishedVersion:
-        """That version of a part, or of the whole, once it is published. Raises FailedPrecondition if versions went
-        back since there were so many `rollbacks`: it may never come then."""
+    async def _there(self, name: str, mine: Published, rollbacks: int) -> PublishedVersion:
+        """The version of `mine` of a part, or of the whole, once it is published. Raises FailedPrecondition if versions
+        went back since there were so many `rollbacks`, and _Discarded: it may never come then."""
         known, look_s = NOTHING, LOOK_S
         while True:
-            self.state = f"{name!r} has no version {version} yet"
+            self.state = f"{name!r} has no version {mine.version} yet"
             try:
                 published = (await self._to.catalogue.published(name, known, NEWS_WAIT_MS)).published
             except NotFound:
                 published = ()
                 await asyncio.sleep(look_s)
                 look_s = min(2 * look_s, LOOK_S_MAX)
-            if found := next((one for one in published if one.version == version), None):
+            if found := next((one for one in published if one.version == mine.version), None):
                 return found
             known = (published[-1].epoch, published[-1].version) if published else NOTHING
-            await self._own.go_on(rollbacks)
+            if all(one.version != mine.version for one in await self._own.go_on(rollbacks)):
+                raise _Discarded
 
     async def _check_names(self, version: int) -> None:
         """Raises InvalidArgument if a tensor is in two parts."""
@@ -103,6 +194,11 @@ class PartPublishing:
         await self._own.close()
         if self._whole is not None:
             await self._whole.close()
+
+
+def _replaced(mine: Published, published: Sequence[PublishedVersion]) -> bool:
+    """Whether another process has published different weights as this version of the part."""
+    return any(one.version == mine.version and one.digest.hex() != mine.digest for one in published)
 
 
 def listing(parts: Sequence[PublishedVersion]) -> Packed:

@@ -125,9 +125,15 @@ class Publishing:
                         asked=asked,
                     ) from None
 
-    async def publish(self, packing: Callable[[Packed | None], Packed], version: int, parts: int = 0) -> Published:
+    @property
+    def lease_epoch(self) -> int:
+        return self._lease.lease_epoch
+
+    async def publish(
+        self, packing: Callable[[Packed | None], Packed], version: int, parts: int = 0, only_under: int = 0
+    ) -> Published:
         """`packing`: makes the bytes, in the memory of the last version, which it is given. `parts`: how many hold this
-        version; 0: it has none."""
+        version; 0: it has none. `only_under`: see `_under_lease`."""
         async with self._turn:
             self._check_lease()
             last, self._last = self._last, None
@@ -136,7 +142,7 @@ class Publishing:
             except InvalidArgument:
                 self._last = last  # as it was
                 raise
-            return await self._under_lease(partial(self._put, contents, version, parts))
+            return await self._under_lease(partial(self._put, contents, version, parts), only_under)
 
     async def _put(self, contents: Packed, version: int, parts: int, lease_epoch: int) -> Published:
         known, self._published = self._published, None
@@ -144,6 +150,8 @@ class Publishing:
             published = known[1]
         else:
             published = await self.go_on(self.rollbacks)
+            if self._later is not None and all(one.version != self._later[0] for one in published):
+                await self._drop_later()
         head = published[-1] if published else None
         if head is not None and version <= head.version:
             self._published = lease_epoch, published
@@ -169,6 +177,15 @@ class Publishing:
             raise self._went_back(now.published)
         return now.published
 
+    def forget(self) -> None:
+        """Make the next call ask the servers which versions they keep."""
+        self._published = None
+
+    async def discard_parts(self) -> None:
+        """As `Catalogue.discard_parts`."""
+        self.forget()
+        await self._under_lease(partial(self._to.catalogue.discard_parts, self._model))
+
     def _went_back(self, published: tuple[PublishedVersion, ...]) -> FailedPrecondition:
         name = whole_name(self.name)
         if not published:
@@ -179,10 +196,12 @@ class Publishing:
             f"call rollback(to={to}) here, too, and go on from that version",
         )
 
-    async def _under_lease(self, work: Callable[[int], Awaitable[T]]) -> T:
+    async def _under_lease(self, work: Callable[[int], Awaitable[T]], only_under: int = 0) -> T:
         """`work` is given the lease's epoch. If the lease has ended, as after this process stood still, it is taken
-        again, and the work done once more. Raises RankTaken if there is another publisher."""
-        lease_epoch = self._lease.lease_epoch
+        again, and the work done once more. Raises RankTaken if there is another publisher.
+
+        `only_under`: the work is valid only under the lease of this epoch, and is not repeated under a new one."""
+        lease_epoch = only_under or self._lease.lease_epoch
         try:
             return await work(lease_epoch)
         except (NotFound, LeaseGone):
@@ -194,6 +213,8 @@ class Publishing:
                     "this one's lease had ended; nothing of this version was published",
                     holder=taken.holder,
                 ) from None
+            if only_under:
+                raise
             return await work(self._lease.lease_epoch)
 
     async def _send(

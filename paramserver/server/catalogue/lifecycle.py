@@ -28,7 +28,7 @@ from paramserver.server.catalogue.models import load_problems
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
 from paramserver.server.catalogue.state import Model, ModelId
-from paramserver.server.known_answers import PARTS, needed
+from paramserver.server.known_answers import DISCARD, PARTS, needed
 from paramserver.server.shard.commands import Loaded, OpenShard
 from paramserver.wire.errors import Reason, Refusal, refuse_problems
 from paramserver.wire.listing import listed
@@ -229,6 +229,12 @@ class Lifecycle:
 
     async def roll_back(self, caller: Caller, command: RollBack) -> Model:
         self._leader.require_leadership()
+        if command.discard and (nodes := ", ".join(f"node {node}" for node in self._leader.lacking(DISCARD))):
+            raise Refusal(
+                Reason.CONFLICT,
+                f"{nodes} may be unable to discard parts: it runs an older version, or has not been reachable since "
+                "this server started",
+            )
         together = not self._leader.lacking(PARTS)
         await self._leader.commit_for(caller, replace(command, together=together))
         return self._leader.describe(model=command.model)

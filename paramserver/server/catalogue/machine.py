@@ -515,9 +515,12 @@ class CatalogueMachine:
         model = self._find(command.model, command.generation)
         if isinstance(model, Answer):
             return model
-        if command.together:
+        if command.discard or command.together:
             related = publishing.relatives(self.models.values(), model)
-            changed = publishing.roll_back_together(related.values(), model, command, session)
+            if command.discard:
+                changed = publishing.discard_parts(related, model, command, session)
+            else:
+                changed = publishing.roll_back_together(related.values(), model, command, session)
             if isinstance(changed, Answer):
                 return changed
         else:  # as servers did that knew nothing of parts: the log may be theirs

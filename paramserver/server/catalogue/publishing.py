@@ -175,14 +175,41 @@ def roll_back_together(
             # A part that nobody publishes is of another number of parts.
             if command.version not in there and (one.leases[0].held or whole_name(one.spec.name) == one.spec.name):
                 return refusal(Reason.GONE, f"version {command.version} of {one.spec.name!r} is not kept")
-            last = max((at for version, at in there.items() if version <= command.version), default=-1)
-            epoch = published[-1].epoch + 1
-            published = tuple(
-                replace(kept, epoch=epoch) if at == last else kept for at, kept in enumerate(published[: last + 1])
-            )
+            published = _up_to(published, command.version)
         ended = replace(one.leases[0], held=False)
         changed.append(replace(one, published=published, rollbacks=one.rollbacks + 1, leases=(ended,)))
     return tuple(changed)
+
+
+def discard_parts(
+    relatives: Mapping[str, Model], model: Model, command: RollBack, session: SessionId
+) -> tuple[Model, ...] | Answer:
+    """Drop the versions of all parts that are newer than the whole, and return the parts (P1 whole-versions).
+
+    Readers are not affected. The leases of all parts except `model` end, so that a request of a dead process that is
+    still in flight cannot add a part afterwards."""
+    if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
+        return fenced
+    name = whole_name(model.spec.name)
+    visible = relatives[name].published if name in relatives else ()
+    return tuple(
+        replace(
+            part,
+            published=_up_to(part.published, visible[-1].version if visible else -1),
+            leases=part.leases if part.model == model.model else (replace(part.leases[0], held=False),),
+        )
+        for part in relatives.values()
+        if part.spec.name != name
+    )
+
+
+def _up_to(published: tuple[PublishedVersion, ...], version: int) -> tuple[PublishedVersion, ...]:
+    """Drop the versions above `version`. If there are any, the newest remaining version begins a new epoch."""
+    if not published or published[-1].version <= version:
+        return published
+    last = max((at for one, at in available(published).items() if one <= version), default=-1)
+    epoch = published[-1].epoch + 1
+    return tuple(replace(kept, epoch=epoch) if at == last else kept for at, kept in enumerate(published[: last + 1]))
 
 
 def relatives(models: Iterable[Model], model: Model) -> dict[str, Model]:

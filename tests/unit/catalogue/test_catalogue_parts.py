@@ -5,6 +5,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
+from paramserver.server.catalogue.commands import RollBack
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.wire.errors import Reason
 from tests.unit.catalogue.test_catalogue_leader import SECRET, World, refused, run
@@ -99,3 +102,37 @@ def test_a_stored_snapshot_is_read() -> None:
         assert found is not None
         assert (found.rollbacks, [one.version for one in found.published]) == (1, [1])
     assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()
+
+
+async def discard(part: Publishing) -> None:
+    command = RollBack(part.model.model, 1, part.lease_epoch, 2**64 - 1, discard=True)
+    await part.world.leader.lifecycle.roll_back(part.caller(), command)
+
+
+@pytest.mark.parametrize("visible", [(), (1,)])
+def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -> None:
+    async def story(world: World) -> None:
+        one = await Whole(world).started(*visible)
+        first, second = one.parts
+        await first.publish(2)
+        await second.publish(2)
+        in_flight = await second.staged(3)
+        await discard(first)
+        assert one.versions() == [[(epoch, version) for version in visible] for epoch in (1, 2, 2)]
+        assert (await refused(second.publish(3, weights=in_flight))).reason is Reason.STALE_LEASE
+        assert (await refused(discard(second))).reason is Reason.STALE_LEASE
+        assert (await second.started()).model.rollbacks == 0
+        await one.publish(2)
+
+    run(story)
+
+
+def test_nothing_is_discarded_while_an_older_server_runs() -> None:
+    async def story(world: World) -> None:
+        one = await Whole(world).started(1)
+        await one.parts[1].publish(2)
+        world.older = [2]
+        assert "node 2 may be unable to discard parts" in (await refused(discard(one.parts[0]))).message
+        assert one.parts[1].versions() == [(1, 1), (1, 2)]
+
+    run(story)

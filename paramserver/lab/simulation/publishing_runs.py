@@ -1,0 +1,99 @@
+"""Versions in parts from a trainer whose processes all die together, on a simulated cluster under all faults.
+
+Each run of the trainer computes different weights, and its processes start at different moments. The check is that all
+parts of a version that a reader gets come from one run (P1 whole-versions). Must not know: how versions are sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import numpy as np
+
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.report import Report
+from paramserver.lab.simulation.publishing import AGAIN_MS, NAME, TIMEOUT_S, PublishingLoad, SimulatedClient
+from paramserver.lab.simulation.system import draw_system_case, run_load
+from paramserver.server.catalogue.state import Model
+from paramserver.wire.spec import NonFinite
+from paramserver.worker.errors import FailedPrecondition, NotFound, RankTaken
+from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.contents import packed
+from paramserver.worker.publish.parts import PartPublishing
+from paramserver.worker.publish.publishing import Keep
+from paramserver.worker.publish.subscriber import Weights
+
+PARTS = 2
+
+
+class RunsLoad(PublishingLoad):
+    def __init__(self, *, seed: int, load_ms: int) -> None:
+        super().__init__(seed=seed, load_ms=load_ms)
+        self.trainer_run = 0
+        self.processes_alive: list[_Part] = []
+
+    def publishers(self) -> Sequence[SimulatedClient]:
+        return [_Part(self, at) for at in range(PARTS)]
+
+    def check_decided(self, model: Model, went_on: bool) -> None:
+        """The version is a list of parts, whose contents readers check."""
+
+    def check_read(self, weights: Weights) -> None:
+        made = [weights[f"made{part}"][:2].tolist() for part in range(PARTS)]
+        if any(one != [made[0][0], weights.version] for one in made):
+            raise Violated(f"version {weights.version} is mixed: its parts are of (run, version) {made}")
+
+
+class _Part(SimulatedClient):
+    def __init__(self, load: RunsLoad, number: int) -> None:
+        super().__init__(load, f"publisher {number}")
+        self._runs = load
+        self._number = number
+
+    def start(self) -> None:
+        self._runs.processes_alive.append(self)
+        super().start()
+
+    def _die(self) -> None:
+        if self.load.goal is None:
+            self._runs.trainer_run += 1
+            while self._runs.processes_alive:
+                SimulatedClient._die(self._runs.processes_alive.pop())
+
+    async def work(self, to: Connection) -> None:
+        while True:
+            publishing = PartPublishing(to, NAME, Keep(delta_from=0), self._number, PARTS)
+            try:
+                await publishing.open()
+                while True:
+                    await self.await_turn()
+                    await self._step(publishing)
+            except (RankTaken, NotFound):
+                self.load.cluster.counts["publishers refused"] += 1
+            await publishing.close()
+            await self.pause(AGAIN_MS)
+
+    async def _step(self, publishing: PartPublishing) -> None:
+        load, counts = self._runs, self.load.cluster.counts
+        version = load.heads[-1][1] + 1 if load.heads else 1
+        made = {f"made{self._number}": np.pad([load.trainer_run, version], (0, 900))}
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                published = await publishing.publish(lambda last: packed(made, None, NonFinite.REJECT, last), version)
+        except TimeoutError:
+            counts["publishing given up"] += 1
+        except RankTaken:
+            raise
+        except FailedPrecondition as refused:
+            counts["versions refused"] += 1
+            load.cluster.trace.add(self.name, f"is refused: {refused.cause}")
+        else:
+            load.newest = max(load.newest, (published.epoch, published.version))
+            counts["versions published"] += 1
+
+
+def run_trainer_runs_seed(seed: int) -> Report:
+    """Bootstrap, train, and publish in parts from a trainer that restarts, under faults."""
+    case = draw_system_case(seed)
+    return run_load(case, RunsLoad(seed=seed, load_ms=case.options.load_ms))
