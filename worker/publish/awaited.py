@@ -102,10 +102,9 @@ class Subscriber:
         while True:
             found = await settled(reader._start_pull(version, min_version, NOTHING, timeout))
             with contextlib.suppress(NotFound):
-                weights: Weights = (
-                    found if found else await _awaited(reader._step(version, min_version or 0, None, end))
-                )
-                return weights
+                if found is None:
+                    found = await _awaited(reader._step(version, min_version or 0, None, end))
+                return reader._core.deliver(found)
             timeout = reader._left(end)
 
     async def follow(self, *, timeout: float | None = None) -> AsyncIterator[Weights]:
@@ -124,7 +123,7 @@ class Subscriber:
                 except (DeadlineExceeded, Unavailable, NotFound):
                     if end is not None and time.monotonic() >= end:
                         raise
-            yield found
+            yield reader._core.deliver(found)
 
     async def lag(self) -> int:
         """`paramserver.Subscriber.lag`: how many versions lie between what was returned last and the newest. Raises

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -29,6 +30,7 @@ from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, Changes
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 Array: TypeAlias = npt.NDArray[Any]
+Fingerprint: TypeAlias = tuple[str, tuple[int, ...], bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,7 +252,7 @@ class Contents(Mapping[str, Array]):
         self._raw: Bytes | None = raw
         self.tensors: dict[str, tuple[str, tuple[int, ...], Bytes]] = {}
         """Name -> type, shape, and its bytes, in alphabetical order."""
-        self._starts: dict[str, int] = {}
+        self._fingerprints: dict[str, Fingerprint] | None = None
         try:
             length = int.from_bytes(raw[:ALIGNED].tobytes(), "little")
             if length > min(DESCRIPTION_BYTES_MAX, raw.size - ALIGNED):
@@ -271,7 +273,6 @@ class Contents(Mapping[str, Array]):
                     ].itemsize != (stop - start):
                         raise ValueError(f"tensor {name!r} does not fit")
                     self.tensors[name] = (said["dtype"], shape, data[start:stop])
-                    self._starts[name] = first + start
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise ProtocolError(f"these are no weights: {error!r}"[:300]) from None
 
@@ -279,7 +280,9 @@ class Contents(Mapping[str, Array]):
     def joined(cls, parts: Sequence[Contents]) -> Contents:
         """All tensors of several, in place."""
         made = cls.__new__(cls)
-        made._raw, made._starts = None, {}
+        made._raw = None
+        known = [part._fingerprints for part in parts if part._fingerprints is not None]
+        made._fingerprints = dict(ChainMap(*known)) if len(known) == len(parts) else None
         made.tensors = dict(sorted((name, one) for part in parts for name, one in part.tensors.items()))
         return made
 
@@ -308,12 +311,13 @@ class Contents(Mapping[str, Array]):
     def __len__(self) -> int:
         return len(self.tensors)
 
-    def around(self, places: npt.NDArray[np.int64]) -> set[str]:
-        """Names of the tensors that have a byte in one of these words. `places` ascend."""
-        starts = np.fromiter(self._starts.values(), np.int64, len(self))
-        ends = starts + np.fromiter((raw.size for _, _, raw in self.tensors.values()), np.int64, len(self))
-        hit = np.searchsorted(places, -(-ends // WORD_BYTES)) > np.searchsorted(places, starts // WORD_BYTES)
-        return {name for name, one in zip(self.tensors, hit, strict=True) if one}
+    def fingerprints(self) -> dict[str, Fingerprint]:
+        """Type, shape and digest of each tensor, as they were at the first call."""
+        if self._fingerprints is None:
+            self._fingerprints = {
+                name: (kind, shape, digest([raw.data])) for name, (kind, shape, raw) in self.tensors.items()
+            }
+        return self._fingerprints
 
     def torch(self) -> dict[str, Any]:
         """As PyTorch tensors of their own types, in the same memory."""

@@ -17,10 +17,9 @@ import numpy as np
 from paramserver.wire.checksum import digest
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.worker.errors import ProtocolError
-from paramserver.worker.publish.contents import Bytes, Contents
+from paramserver.worker.publish.contents import Contents
 from paramserver.worker.publish.deltas import Delta
 
-COMPARED_BYTES = 1 << 18
 _OURS = 2
 """References to an array that only this module has: the attribute, and the argument of `getrefcount`."""
 
@@ -42,7 +41,6 @@ class Held:
         self._before: _Before | None = None
         self._taking = threading.Lock()
         """Of `_before`: a `catch_up` that nobody waits for any more runs beside the next call."""
-        self._changed: set[str] = set()
 
     def room(self, elements: int) -> Flat:
         """Memory for a whole version."""
@@ -53,7 +51,6 @@ class Held:
         """Take what was filled as the last version. Raises ProtocolError if it is another one."""
         if (found := digest([flat.view(np.uint8)[:size].data])) != named:
             raise ProtocolError(f"a version has digest {found.hex()}, not {named.hex()}")
-        self._changed |= _differing(self._flat, Contents(flat.view(np.uint8)[:size]))
         self._put(flat, named, None)
 
     def lead_on(self, deltas: Sequence[Delta], size: int, named: bytes) -> bool:
@@ -73,8 +70,6 @@ class Held:
         except ProtocolError:
             well = False
         if well:
-            for delta in deltas:
-                self._changed |= Contents(flat.view(np.uint8)[:size]).around(delta.places)
             self._put(flat, named, deltas)
         else:
             self.named, self._flat = b"", None
@@ -93,12 +88,13 @@ class Held:
             if self._flat is last:
                 self._before = _Before(before.flat, ())
 
-    def taken(self, size: int) -> tuple[Contents, tuple[str, ...]]:
-        """The last version, in place, and which tensors differ from when this was called before."""
+    def taken(self, size: int) -> Contents:
+        """The last version, in place. Its tensors are hashed here, before a caller can write into them."""
         if self._flat is None:
             raise ValueError("nothing is held")
-        changed, self._changed = self._changed, set()
-        return Contents(self._flat.view(np.uint8)[:size]), tuple(sorted(changed))
+        contents = Contents(self._flat.view(np.uint8)[:size])
+        contents.fingerprints()
+        return contents
 
     def _put(self, flat: Flat, named: bytes, deltas: Sequence[Delta] | None) -> None:
         with self._taking:
@@ -110,24 +106,3 @@ class Held:
         with self._taking:
             before, self._before = self._before, None
         return before if before is not None and sys.getrefcount(before.flat) <= _OURS else None
-
-
-def _differing(old: Flat | None, new: Contents) -> set[str]:
-    """Names of the tensors that differ."""
-    try:
-        before = {} if old is None else Contents(old.view(np.uint8)).tensors
-    except ProtocolError:  # the caller has written into what it was given
-        before = {}
-    return {
-        name
-        for name, (kind, shape, raw) in new.tensors.items()
-        if name not in before or before[name][:2] != (kind, shape) or not _equal(before[name][2], raw)
-    }
-
-
-def _equal(old: Bytes, new: Bytes) -> bool:
-    """Piece by piece: where most is new, the first one tells."""
-    return all(
-        np.array_equal(old[at : at + COMPARED_BYTES], new[at : at + COMPARED_BYTES])
-        for at in range(0, new.size, COMPARED_BYTES)
-    )

@@ -41,9 +41,10 @@ from paramserver.worker.errors import (
 )
 from paramserver.worker.futures import Future
 from paramserver.worker.publish.connection import Connection, connection_of
-from paramserver.worker.publish.contents import Array, Contents, packed
+from paramserver.worker.publish.contents import Contents, Fingerprint, packed
 from paramserver.worker.publish.deltas import WORTH, Delta
 from paramserver.worker.publish.held import Held
+from paramserver.worker.publish.weights import Weights
 from paramserver.worker.pull.puller import Puller, Want
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.spec import check_name
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
     from paramserver.worker.client import Client
     from paramserver.worker.model import Model
     from paramserver.worker.tensors import Tensors
+
+__all__ = ["Subscriber", "Weights"]
 
 T = TypeVar("T")
 
@@ -74,50 +77,16 @@ Waiting: TypeAlias = Generator[Future[Any] | float | Callable[[], Any], Any, T]
 what takes a thread some time, and is sent the result."""
 
 
-class Weights(Mapping[str, Array]):
-    """One version: name -> NumPy array; bfloat16 as float32, which represents it exactly. `torch()` gives PyTorch
-    tensors of the types that were published.
-
-    version, epoch: a higher epoch says that versions began anew: a rollback, or other tensors. digest: xxh3-128 of all
-    bytes, in hexadecimal; of a version in parts, of the parts' digests. changed: names of the tensors that differ from
-    what this subscriber returned before."""
-
-    def __init__(self, contents: Contents, version: int, epoch: int, named: str, changed: tuple[str, ...]) -> None:
-        self.version = version
-        self.epoch = epoch
-        self.digest = named
-        self.changed = changed
-        self._contents = contents
-
-    def __getitem__(self, name: str) -> Array:
-        return self._contents[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._contents)
-
-    def __len__(self) -> int:
-        return len(self._contents)
-
-    def __repr__(self) -> str:
-        return f"Weights(version={self.version}, epoch={self.epoch}, {len(self)} tensors)"
-
-    @property
-    def safetensors(self) -> memoryview:
-        """All of it, as the bytes of a safetensors file."""
-        return self._contents.raw.data
-
-    def torch(self) -> dict[str, Any]:
-        """As PyTorch tensors, which share this memory. Raises ImportError."""
-        return self._contents.torch()
-
-
 class Following:
     """Reads the versions of one name, on an event loop."""
 
     def __init__(self, to: Connection, name: str) -> None:
         self.name = name
         self.seen = NOTHING
-        """(epoch, version) of what was returned last."""
+        """(epoch, version) of what the caller received last."""
+        self._delivered: Mapping[str, Fingerprint] = {}
+        """The tensors of that version."""
+        self._delivering = threading.Lock()
         self.state = ""
         """What it waits for."""
         self._problems: Mapping[int, str] = {}
@@ -142,8 +111,18 @@ class Following:
         """What it waits for, and why for so long, for error messages."""
         return "; ".join([self.state, *(f"group {group}: {said}" for group, said in sorted(self._problems.items()))])
 
+    def deliver(self, weights: Weights) -> Weights:
+        """Record that the caller receives `weights`, and fill in `changed`. Call this on the caller's side, when a
+        timeout or cancellation can no longer intervene."""
+        tensors = weights._contents.fingerprints()
+        with self._delivering:
+            before, self._delivered = self._delivered, tensors
+            self.seen = (weights.epoch, weights.version)
+        weights.changed = tuple(sorted(name for name, one in tensors.items() if before.get(name) != one))
+        return weights
+
     async def pull(self, version: int | None, min_version: int, newer_than: tuple[int, int]) -> Weights | None:
-        """None: the model is trained here."""
+        """None: the model is trained here. Pass the result to `deliver`."""
         catalogue, known = self._to.catalogue, newer_than
         wait_ms = 0 if newer_than == NOTHING else NEWS_WAIT_MS
         look_s = LOOK_S
@@ -172,10 +151,7 @@ class Following:
             if wanted is not None:
                 try:
                     weights = await self._read(described, wanted)
-                    if PARTS in weights:
-                        weights = await self._joined(weights)
-                    self.seen = (wanted.epoch, wanted.version)
-                    return weights
+                    return await self._joined(weights) if PARTS in weights else weights
                 except (NotFound, Gone):
                     self.state, self._problems = f"version {wanted.version} was replaced while it was read", {}
                     known = newer_than
@@ -242,8 +218,8 @@ class Following:
                 partial(self._held.lead_on, ordered, wanted.size, wanted.digest)
             ):
                 self.deltas += held and len(steps) > 0
-                contents, changed = await aside(partial(self._held.taken, wanted.size))
-                return Weights(contents, wanted.version, wanted.epoch, wanted.digest.hex(), changed)
+                contents = await aside(partial(self._held.taken, wanted.size))
+                return Weights(contents, wanted.version, wanted.epoch, wanted.digest.hex())
             if not held:  # the base came just now, so nobody has written into it
                 raise ProtocolError(
                     f"the deltas of version {wanted.version} of {self.name!r} do not lead to its digest"
@@ -296,8 +272,7 @@ class Following:
             await asyncio.sleep(LOOK_S)  # it was rolled back: the whole follows its parts in a moment
             raise
         contents = Contents.joined([found[at]._contents for at in range(len(digests))])
-        changed = tuple(sorted(name for part in found.values() for name in part.changed))
-        return Weights(contents, listed.version, listed.epoch, listed.digest, changed)
+        return Weights(contents, listed.version, listed.epoch, listed.digest)
 
     async def exactly(self, version: int, named: bytes) -> Weights:
         """The version of that digest, without waiting; of one in parts their list. Raises Gone."""
@@ -341,9 +316,9 @@ class Following:
         made, step = packed(found, None, NonFinite.ALLOW), found.version
         with self._taking:
             self._held.whole(made.flat, made.size, made.named)
-            contents, changed = self._held.taken(made.size)
-            self.seen, self._model = (model.generation, step), model.model
-        return Weights(contents, step, model.generation, made.named.hex(), changed)
+            contents = self._held.taken(made.size)
+            self._model = model.model
+        return Weights(contents, step, model.generation, made.named.hex())
 
 
 class Subscriber:
@@ -369,7 +344,7 @@ class Subscriber:
         while True:
             found = self._calls.result(self._start_pull(version, min_version, NOTHING, timeout))
             with contextlib.suppress(NotFound):
-                return found or self._result(self._step(version, min_version or 0, None, end))
+                return self._core.deliver(found or self._result(self._step(version, min_version or 0, None, end)))
             timeout = self._left(end)
 
     def _end(self, timeout: float | None) -> float:
@@ -400,7 +375,7 @@ class Subscriber:
                 except (DeadlineExceeded, Unavailable, NotFound):
                     if end is not None and time.monotonic() >= end:
                         raise
-            yield found
+            yield self._core.deliver(found)
 
     def _left(self, end: float | None) -> float:
         """Seconds for one attempt. Without an end it may take as long as it does: what is broken off begins anew."""

@@ -296,7 +296,7 @@ class Reader(SimulatedClient):
                 continue
             if weights is None:
                 raise Violated(f"{self.name} was told that {NAME!r} is trained")
-            self._check(weights, least)
+            self._check(following.deliver(weights), least)
             self._count_deltas(following)
 
     def _check(self, weights: Weights, least: tuple[int, int]) -> None:

@@ -30,8 +30,7 @@ def held_first() -> tuple[Versions, Held, Contents]:
     versions, held = Versions(), Held()
     _, first = versions.next(1)
     held.whole(first.flat.copy(), first.size, first.named)
-    contents, changed = held.taken(first.size)
-    assert changed == ("fixed", "w")
+    contents = held.taken(first.size)
     return versions, held, contents
 
 
@@ -39,8 +38,7 @@ def lead(versions: Versions, held: Held, at: int) -> Contents:
     delta, made = versions.next(at)
     assert delta is not None
     assert held.lead_on([delta], made.size, made.named)
-    contents, changed = held.taken(made.size)
-    assert changed == ("w",)
+    contents = held.taken(made.size)
     assert contents["w"][at] == at
     return contents
 
@@ -69,7 +67,7 @@ def test_who_writes_into_weights_gets_the_whole_next_time() -> None:
     with pytest.raises(ProtocolError, match="a version has digest"):
         held.whole(np.zeros_like(made.flat), made.size, made.named)
     held.whole(made.flat.copy(), made.size, made.named)
-    assert held.taken(made.size)[0]["w"][2] == 2
+    assert held.taken(made.size)["w"][2] == 2
 
 
 def test_memory_that_was_led_on_ahead_takes_the_next_version() -> None:

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 
+from paramserver import aio
 from paramserver.wire.layout import Flat
 from paramserver.wire.spec import BLOCK_BYTES_MAX, Mode, NonFinite
 from paramserver.wire.versions import PARTS
@@ -207,3 +208,41 @@ def test_who_waits_for_a_long_step_looks_for_it_less_and_less(
     assert looked[-1] == 30.0
     assert len(looked) < 60
     assert max(np.diff(looked[:4])) == pytest.approx(subscriber.LOOK_S)
+
+
+def publish(monkeypatch: pytest.MonkeyPatch, version: int, **values: int) -> None:
+    tensors = {name: np.full(9, value) for name, value in values.items()}
+    monkeypatch.setitem(VERSIONS, version, packed(tensors, None, NonFinite.REJECT))
+
+
+def test_a_version_that_was_read_but_not_received_does_not_count(
+    connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The caller is cancelled after the client's thread has finished reading."""
+    reader = aio.Subscriber(SimpleNamespace(_client=client), "w")  # type: ignore[arg-type]
+
+    async def cancelled_at_the_end(future: Any) -> None:
+        future.result()
+        raise asyncio.CancelledError
+
+    async def story() -> None:
+        publish(monkeypatch, 3, a=0, b=0, c=0)
+        assert (await reader.pull()).changed == ("a", "b", "c")
+        for version, values in ((4, {"a": 1, "b": 1, "c": 0}), (5, {"a": 1, "b": 0, "c": 0})):
+            publish(monkeypatch, version, **values)
+            with monkeypatch.context() as patch, pytest.raises(asyncio.CancelledError):  # noqa: PT012
+                patch.setattr("paramserver.worker.publish.awaited.settled", cancelled_at_the_end)
+                await reader.pull()
+        weights = await anext(reader.follow(timeout=10))
+        assert (weights.version, weights.changed) == (5, ("a",))
+
+    asyncio.run(story())
+
+
+def test_writing_into_weights_does_not_hide_a_change(
+    connection: Any, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader = Subscriber(client, "w")
+    reader.pull()["w"][:] = 3
+    publish(monkeypatch, 3, w=3)
+    assert reader.pull().changed == ("w",)

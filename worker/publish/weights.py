@@ -1,0 +1,59 @@
+"""One version of weights, as a subscriber returns it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from paramserver.worker.publish.contents import Array, Contents
+
+
+class Weights(Mapping[str, Array]):
+    """One complete version, as a mapping from tensor names to NumPy arrays.
+
+    NumPy has no bfloat16 or float8 type, so these tensors are converted to float32, which represents them exactly.
+    Use `torch()` to get the published types without a copy.
+
+    Attributes:
+        version: The version number that the publisher chose, or the step of a model that is trained on the servers.
+        epoch: Increases after a rollback, and when tensor names, shapes or types change. Versions are ordered by
+            `(epoch, version)`.
+        digest: The xxh3-128 hash of the version, in hexadecimal. For a version in parts, the hash of the parts' hashes.
+        changed: The names of the tensors that differ from the last version that this subscriber returned. Calls that
+            failed, timed out or were cancelled do not count. In the first version, all tensors have changed.
+    """
+
+    def __init__(self, contents: Contents, version: int, epoch: int, named: str, changed: tuple[str, ...] = ()) -> None:
+        self.version = version
+        self.epoch = epoch
+        self.digest = named
+        self.changed = changed
+        self._contents = contents
+
+    def __getitem__(self, name: str) -> Array:
+        return self._contents[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._contents)
+
+    def __len__(self) -> int:
+        return len(self._contents)
+
+    def __repr__(self) -> str:
+        return f"Weights(version={self.version}, epoch={self.epoch}, {len(self)} tensors)"
+
+    @property
+    def safetensors(self) -> memoryview:
+        """The whole version as the bytes of a safetensors file."""
+        return self._contents.raw.data
+
+    def torch(self) -> dict[str, Any]:
+        """Return the tensors as PyTorch tensors in their published types.
+
+        Returns:
+            A state dict of CPU tensors that share memory with this object.
+
+        Raises:
+            ImportError: PyTorch is not installed.
+        """
+        return self._contents.torch()
