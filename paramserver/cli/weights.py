@@ -29,7 +29,10 @@ VERSIONS = flags.integer(0, 2**62 - 1)
 NAME = Flag(
     "NAME", "of what is published, or of a model that is trained", flags.name_value, metavar="NAME", required=True
 )
-FILE = Flag("FILE", ".safetensors or .npz", flags.path, metavar="FILE", required=True)
+FILE = Flag("FILE", "a Hugging Face directory, the index of a sharded checkpoint, or a .safetensors, .npz, .pt, .pth, "
+            ".bin or .ckpt file", flags.path, metavar="FILE", required=True)  # fmt: skip
+KEY = Flag("--key", "the entry of a PyTorch file that holds the state dict, such as ema (default: detected)",
+           flags.text_value, metavar="KEY")  # fmt: skip
 AS = Flag(
     "--name", "to publish under (default: that of the file, without its ending)", flags.name_value, metavar="NAME"
 )
@@ -85,15 +88,15 @@ def _list(values: flags.Values) -> int:
 
 
 def _publish(values: flags.Values) -> int:
-    from paramserver.worker.publish.files import read
+    from paramserver.worker.publish.checkpoints import default_name, read
     from paramserver.worker.publish.publisher import Publisher, check_weights
 
     path = Path(values["FILE"])
     with told():
-        weights = read(path)
+        weights = read(path, values["key"], lambda line: say(escape(line, SENTENCE_MAX)))
         check_weights(weights, values["dtype"])
     try:
-        name = values["name"] or flags.name_value(path.stem)
+        name = values["name"] or flags.name_value(default_name(path))
     except ValueError as error:
         raise UsageProblems([f"the name of {path}: {error}"], "--name gives another one") from None
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
@@ -170,7 +173,7 @@ LIST = Verb(
 PUBLISH = Verb(
     "Publish a file's tensors as the newest version of a name. Readers see all of it, or the version before.",
     f"example:\n  paramserver weights publish policy.safetensors {SOME}\n",
-    (FILE, SERVERS, AS, VERSION, DTYPE, TIMEOUT, JSON),
+    (FILE, SERVERS, AS, VERSION, DTYPE, KEY, TIMEOUT, JSON),
     "weights publish",
     _publish,
 )

@@ -1,4 +1,4 @@
-"""Published versions as files: read to be published, and kept up to date for programs that read files.
+"""Published versions as files, kept up to date for programs that read files.
 
 A mirror is a folder with a folder for each version, of which `latest` is a symbolic link to the newest:
 
@@ -19,21 +19,19 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import numpy as np
-
-from paramserver.worker.errors import CheckpointError, InvalidArgument, ProtocolError
-from paramserver.worker.publish.contents import Contents
+from paramserver.worker.errors import CheckpointError, InvalidArgument
+from paramserver.worker.publish.checkpoints import INDEX, TORCH
+from paramserver.worker.publish.hugging_face import CONFIG, safetensors_file, with_dtype
 
 if TYPE_CHECKING:
-    from paramserver.worker.publish.subscriber import Weights
+    from paramserver.worker.publish.weights import Weights
 
 LATEST, WEIGHTS, ABOUT = "latest", "model.safetensors", "version.json"
 UNFINISHED = ".unfinished"
-OF_WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".h5", ".msgpack", ".gguf", ".onnx", ".index.json")
+OF_WEIGHTS = (".safetensors", *TORCH, INDEX, ".h5", ".msgpack", ".gguf", ".onnx", ".ot", ".tflite")
 """Ends of names of files that hold weights, or say where they are: a mirror has those that were published."""
 _VERSION = re.compile(r"\d+-\d+(-[0-9a-f]{8})?")
 
@@ -70,10 +68,15 @@ class Mirror:
         if place.exists() and not self._holds(place, weights):  # of a name that was deleted, or of another cluster
             place = self._folder / f"{place.name}-{weights.digest[:8]}"
         try:
+            pieces = safetensors_file(weights._contents, unwrap=any(one.name == CONFIG for one in self._beside))
             if not self._holds(place, weights):
-                self._write(place, weights)
+                self._write(place, weights, pieces)
+            elif not _begins_with(place / WEIGHTS, pieces[0]):  # written by an older release, or with other options
+                _replace(place / WEIGHTS, *pieces)
             for file in self._beside:
-                self._lay(file, place)
+                if not (place / file.name).exists():
+                    text = file.read_bytes()
+                    _replace(place / file.name, with_dtype(text, weights._contents) if file.name == CONFIG else text)
             link = self._folder / f"{UNFINISHED}.{LATEST}"
             link.unlink(missing_ok=True)
             link.symlink_to(place.name)
@@ -91,25 +94,18 @@ class Mirror:
             return bool(json.loads((place / ABOUT).read_text())["digest"] == weights.digest)
         return False
 
-    def _write(self, place: Path, weights: Weights) -> None:
+    def _write(self, place: Path, weights: Weights, pieces: list[bytes | memoryview]) -> None:
         unfinished = self._folder / f"{UNFINISHED}.{place.name}"
         for stale in (unfinished, place):
             if stale.exists():
                 shutil.rmtree(stale)
         unfinished.mkdir()
         about = {"version": weights.version, "epoch": weights.epoch, "digest": weights.digest}
-        for name, contents in ((WEIGHTS, weights.safetensors), (ABOUT, json.dumps(about).encode())):
-            _write_durably(unfinished / name, contents)
+        _write_durably(unfinished / WEIGHTS, *pieces)
+        _write_durably(unfinished / ABOUT, json.dumps(about).encode())
         _sync(unfinished)
         unfinished.replace(place)
         _sync(self._folder)
-
-    def _lay(self, file: Path, place: Path) -> None:
-        if not (place / file.name).exists():
-            unfinished = place / f"{UNFINISHED}.{file.name}"
-            _write_durably(unfinished, file.read_bytes())
-            unfinished.replace(place / file.name)
-            _sync(place)
 
     def _drop_older(self, newest: Path) -> None:
         """By when they were written: after a cluster was made anew, numbers begin anew, too."""
@@ -134,9 +130,22 @@ def _age(folder: Path) -> tuple[int, ...] | None:
     return None
 
 
-def _write_durably(path: Path, contents: bytes | memoryview) -> None:
+def _begins_with(path: Path, header: bytes | memoryview) -> bool:
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        return file.read(len(header)) == header
+    return False
+
+
+def _replace(path: Path, *pieces: bytes | memoryview) -> None:
+    unfinished = path.with_name(f"{UNFINISHED}.{path.name}")
+    _write_durably(unfinished, *pieces)
+    unfinished.replace(path)
+    _sync(path.parent)
+
+
+def _write_durably(path: Path, *pieces: bytes | memoryview) -> None:
     with path.open("wb") as file:
-        file.write(contents)
+        file.writelines(pieces)
         file.flush()
         os.fsync(file.fileno())
 
@@ -147,43 +156,3 @@ def _sync(folder: Path) -> None:
         os.fsync(number)
     finally:
         os.close(number)
-
-
-def read(path: Path) -> Mapping[str, Any]:
-    """The tensors of a .safetensors or .npz file, to be published. Raises InvalidArgument, CheckpointError."""
-    if path.is_dir():
-        raise InvalidArgument(f"{str(path)!r} is a folder", "name a .safetensors or .npz file")
-    kind = path.suffix.lower()
-    if kind not in (".safetensors", ".npz"):
-        raise InvalidArgument(f"{str(path)!r}: a file of an unknown kind", "expected a name in .safetensors or .npz")
-    try:
-        if kind == ".safetensors":
-            return Contents(np.fromfile(path, np.uint8))
-        return _arrays(path)
-    except FileNotFoundError:
-        raise InvalidArgument(f"{str(path)!r} does not exist") from None
-    except OSError as error:
-        raise CheckpointError(f"{str(path)!r} could not be read: {error.strerror or error}") from None
-    except ProtocolError as error:
-        raise CheckpointError(f"{str(path)!r}: {error.cause}", error.hint or "the file is damaged") from None
-    except Exception as error:  # zipfile, zlib and NumPy each raise their own for a damaged file
-        raise CheckpointError(f"{str(path)!r} cannot be read: {error!r}"[:300], "the file is damaged") from None
-
-
-def _arrays(path: Path) -> dict[str, Any]:
-    """Of a .npz file. Raises ProtocolError for what is whole and holds no weights, and what NumPy raises."""
-    arrays = {}
-    with np.load(path, allow_pickle=False) as found:
-        for name in found.files:
-            try:
-                arrays[name] = found[name]
-            except ValueError as error:
-                if "allow_pickle" not in str(error):
-                    raise
-                raise ProtocolError(f"tensor {name!r} holds Python objects", "expected numbers") from None
-            if arrays[name].dtype.kind == "V":
-                raise ProtocolError(
-                    f"tensor {name!r} is of a type that .npz files cannot name, such as bfloat16",
-                    "save it as .safetensors",
-                )
-    return arrays

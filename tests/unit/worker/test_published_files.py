@@ -8,12 +8,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors import safe_open
 
-from paramserver.errors import CheckpointError, InvalidArgument
+from paramserver.errors import InvalidArgument
 from paramserver.wire.spec import NonFinite
 from paramserver.worker.publish import files
+from paramserver.worker.publish.checkpoints import read
 from paramserver.worker.publish.contents import Contents, packed
-from paramserver.worker.publish.files import Mirror, read
+from paramserver.worker.publish.files import Mirror
+from paramserver.worker.publish.names import unwrapped
 from paramserver.worker.publish.subscriber import Weights
 
 
@@ -33,9 +36,9 @@ def test_other_weights_under_the_same_number_never_take_a_folder_from_its_reader
     Mirror(tmp_path).put(weights(0, 1))
     write, seen = files._write_durably, []
 
-    def writing(path: Path, contents: bytes | memoryview) -> None:
+    def writing(path: Path, *pieces: bytes | memoryview) -> None:
         seen.append(latest(tmp_path))
-        write(path, contents)
+        write(path, *pieces)
 
     monkeypatch.setattr(files, "_write_durably", writing)
     for value in (2, 3):
@@ -67,40 +70,43 @@ def test_folders_of_others_stay_although_they_are_named_like_versions(tmp_path: 
     assert all((folder / "notes").read_text() == "mine" for folder in theirs)
 
 
-def test_a_type_that_is_not_published_is_named_and_no_damage(tmp_path: Path) -> None:
-    text = json.dumps({"scale": {"dtype": "F8_E8M0", "shape": [4], "data_offsets": [0, 4]}}).encode()
-    (tmp_path / "w.safetensors").write_bytes(len(text).to_bytes(8, "little") + text + bytes(4))
-    with pytest.raises(CheckpointError, match="tensor 'scale' is of type 'F8_E8M0'; expected one of F64, ") as caught:
-        read(tmp_path / "w.safetensors")
-    assert "damaged" not in str(caught.value)
-
-
-@pytest.mark.parametrize(
-    ("array", "cause"),
-    [
-        (np.array([{"a": 1}], object), "tensor 'odd' holds Python objects; expected numbers"),
-        (np.zeros(3, "V2"), "tensor 'odd' is of a type that .npz files cannot name, such as bfloat16; save it as"),
-    ],
-)
-def test_what_an_npz_file_holds_beside_numbers_is_named_and_no_damage(
-    tmp_path: Path, array: np.ndarray, cause: str
-) -> None:
-    """ml_dtypes' bfloat16 is two bytes without a name there."""
-    np.savez(tmp_path / "w.npz", w=np.zeros(3), odd=array)
-    with pytest.raises(CheckpointError, match=cause) as caught:
-        read(tmp_path / "w.npz")
-    assert "damaged" not in str(caught.value)
-
-
-@pytest.mark.parametrize("name", ["model", "model.safetensors"])
-def test_a_folder_is_called_one(tmp_path: Path, name: str) -> None:
-    (tmp_path / name).mkdir()
-    with pytest.raises(InvalidArgument, match="is a folder; name a"):
-        read(tmp_path / name)
-
-
 def test_a_link_called_latest_that_no_mirror_made_stays(tmp_path: Path) -> None:
     (tmp_path / "2024-11").mkdir()
     (tmp_path / "latest").symlink_to("2024-11")
     with pytest.raises(InvalidArgument, match="is there, and no mirror made it"):
         Mirror(tmp_path)
+
+
+def mirrored(folder: Path, tensors: dict[str, np.ndarray], config: object, dtype: str | None = None) -> Path:
+    made = packed(tensors, dtype, NonFinite.REJECT)
+    (folder / "files").mkdir(exist_ok=True)
+    if config is not None:
+        (folder / "files/config.json").write_text(json.dumps(config))
+    return Mirror(folder / "mirror", beside=folder / "files").put(Weights(Contents(made.raw), 1, 1, made.named.hex()))
+
+
+def test_the_mirror_has_the_format_and_the_type_that_transformers_needs(tmp_path: Path) -> None:
+    tensors = {"w": np.ones(9), "ids": np.arange(99), "none": np.ones((0, 2))}
+    place = mirrored(tmp_path, tensors, {"model_type": "m", "text_config": {"dtype": "float32"}}, "fp16")
+    with safe_open(place / "model.safetensors", "numpy") as file:
+        assert file.metadata() == {"format": "pt"}
+        for name, values in tensors.items():
+            np.testing.assert_array_equal(file.get_tensor(name), values)
+    config = json.loads((place / "config.json").read_text())
+    assert config["dtype"] == config["torch_dtype"] == config["text_config"]["dtype"] == "float16"
+
+
+@pytest.mark.parametrize("config", [{"mine": 1}, [], {"dtype": "bfloat16", "quantization_config": {"bits": 4}}])
+def test_other_configurations_are_copied_unchanged(tmp_path: Path, config: object) -> None:
+    assert (mirrored(tmp_path, {"w": np.ones(9)}, config) / "config.json").read_text() == json.dumps(config)
+
+
+def test_wrapper_prefixes_are_removed_only_for_transformers(tmp_path: Path) -> None:
+    tensors = {"module._orig_mod.a.w": np.ones(3), "module.b._orig_mod.w": np.ones(3)}
+    assert set(read(mirrored(tmp_path, tensors, None))) == set(tensors)
+    assert set(read(mirrored(tmp_path, tensors, {"model_type": "m"}))) == {"a.w", "b.w"}
+
+
+@pytest.mark.parametrize("names", [["module.w", "count"], ["_orig_mod.w", "w"]])
+def test_names_that_only_look_wrapped_stay(names: list[str]) -> None:
+    assert list(unwrapped(names).values()) == names

@@ -1,0 +1,18 @@
+"""Tensor names without the prefixes that PyTorch's wrappers add to a state dict."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+WRAPPERS = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
+"""Of torch.compile, FSDP and activation checkpointing, which can wrap any submodule."""
+PARALLEL = "module."
+"""Of DistributedDataParallel and DataParallel. It is also an ordinary attribute name, so all tensors must have it."""
+
+
+def unwrapped(names: Iterable[str]) -> dict[str, str]:
+    """Map each name to its name in the unwrapped model. If two names would collide, all stay as they are."""
+    found = {name: ".".join(word for word in name.split(".") if word not in WRAPPERS) or name for name in names}
+    while found and all(name.startswith(PARALLEL) for name in found.values()):
+        found = {name: plain.removeprefix(PARALLEL) for name, plain in found.items()}
+    return found if len(set(found.values())) == len(found) else {name: name for name in found}
