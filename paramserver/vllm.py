@@ -1,30 +1,63 @@
-"""vLLM with published weights: a backend named "paramserver" of its weight transfer, which vLLM finds by itself where
-this package is installed, and `update`, which has it load a version."""
+"""Load published weights into a running vLLM.
+
+If this package is installed alongside vLLM, vLLM finds a weight transfer backend named "paramserver" automatically.
+"""
 
 import contextlib
+import logging
 from typing import Any
 
 __all__ = ["update"]
 
 BACKEND = "paramserver"
+TIMEOUT_S = 300.0
+"""For clients that have no timeout. It is the default of vLLM's HTTP client."""
+PULL_SHARE = 0.9
+"""Workers give up before the client does, so that the caller learns the outcome."""
 
 
 def register() -> None:
-    """Make the backend known to vLLM in this process. vLLM calls this, in each of its own."""
-    from vllm.distributed.weight_transfer import WeightTransferEngineFactory
-
-    with contextlib.suppress(ValueError):  # it is known already
-        WeightTransferEngineFactory.register_engine(BACKEND, "paramserver.worker.vllm", "Engine")
-
-
-def update(client: Any, version: int) -> None:
-    """Have all workers of a vLLM pull and load a version. `client`: a `VLLMWeightSyncClient` of vLLM, for HTTP or Ray,
-    after its `init_weight_transfer_engine({"servers": ..., "name": ...})`. Raises what that client raises."""
-    client.start_weight_update()
+    """Register the backend in this process. vLLM calls this at startup, even if it does not use the backend."""
     try:
-        client.update_weights({"version": version})
+        from vllm.distributed.weight_transfer import WeightTransferEngineFactory
+
+        WeightTransferEngineFactory.register_engine(BACKEND, "paramserver.worker.vllm", "Engine")
+    except Exception as error:  # already registered, or a vLLM without this interface, which must still start
+        logging.getLogger("paramserver").debug("the vLLM backend was not registered: %r", error)
+
+
+def update(client: Any, version: int, *, timeout: float | None = None) -> None:
+    """Make all workers of a vLLM instance load a published version.
+
+    First every worker pulls the version and checks its names and shapes. No worker changes its weights unless all of
+    them succeed.
+
+    Args:
+        client: One of vLLM's weight sync clients (HTTP or Ray), after
+            `init_weight_transfer_engine({"servers": ..., "name": ...})`.
+        version: The version to load. It must be published already, and still be kept.
+        timeout: Seconds that workers may spend pulling. The default and the limit is 90% of the client's own timeout.
+            If the client has none, the default is 270.
+
+    Raises:
+        Exception: Whatever the client raises. With the HTTP client, the cause is in vLLM's log.
+    """
+    limit = getattr(client, "timeout", None)
+    limit = limit if isinstance(limit, int | float) else None
+    if timeout is None or (limit is not None and timeout > PULL_SHARE * limit):
+        timeout = PULL_SHARE * (limit or TIMEOUT_S)
+    client.start_weight_update()
+    intact = True
+    try:
+        client.update_weights({"version": version, "timeout": timeout, "load": False})
+        intact = False
+        client.update_weights({"version": version, "timeout": timeout})
     except BaseException:
         with contextlib.suppress(Exception):
-            client.finish_weight_update()  # vLLM refuses the next update while this one goes on
+            client.finish_weight_update()  # workers that did not fail reject the next update while this one is open
+        if intact:
+            with contextlib.suppress(Exception):  # vLLM 0.35 reports "not ready" until an update succeeds
+                client.start_weight_update()
+                client.finish_weight_update()
         raise
     client.finish_weight_update(weight_version=str(version))

@@ -42,10 +42,10 @@ class Net(torch.nn.Module):
 class Worker:
     """As vLLM's clients reach its workers: the four calls of `VLLMWeightSyncClient`."""
 
-    def __init__(self) -> None:
-        self.model = Net()
+    def __init__(self, model: Any = None, config: Any = None) -> None:
+        self.model = model or Net()
         record_metadata_for_reloading(self.model)
-        config: Any = SimpleNamespace(parallel_config=None, model_config=SimpleNamespace(dtype=torch.bfloat16))
+        config = config or SimpleNamespace(parallel_config=None, model_config=SimpleNamespace(dtype=torch.bfloat16))
         self.engine = WeightTransferEngineFactory.create_engine(
             WeightTransferConfig(backend=paramserver.vllm.BACKEND), config, torch.device("cpu"), self.model
         )
@@ -97,9 +97,9 @@ def test_workers_load_the_version_they_are_told(cluster: Cluster, monkeypatch: p
                     for name, tensor in trained.state_dict().items():
                         assert torch.equal(worker.model.state_dict()[name], tensor), name
             publisher.rollback(to=1)
-            monkeypatch.setattr("paramserver.worker.vllm.TIMEOUT_S", 1.0)
-            with pytest.raises(paramserver.errors.DeadlineExceeded):
-                workers[0].engine.receive_weights(SimpleNamespace(version=2))
+            monkeypatch.setattr("paramserver.worker.vllm.APPEAR_S", 0.1)
+            with pytest.raises(paramserver.errors.DeadlineExceeded, match="version 2 of 'policy' is not published"):
+                paramserver.vllm.update(workers[0], 2)
             assert torch.equal(workers[0].model.up.weight, trained.up.weight), "the weights are as they were"
     for worker in workers:
         worker.engine.shutdown()
@@ -109,5 +109,5 @@ def test_requests_that_are_wrong_are_refused() -> None:
     worker = Worker()
     with pytest.raises(ValueError, match="nmae"):
         worker.init_weight_transfer_engine({"servers": "127.0.0.1:1", "nmae": "policy"})
-    with pytest.raises(paramserver.errors.FailedPrecondition, match="no weights are followed yet"):
+    with pytest.raises(paramserver.errors.FailedPrecondition, match="backend is not initialized"):
         worker.update_weights({"version": 1})
