@@ -12,6 +12,9 @@ import pytest
 import pytest_timeout
 
 from paramserver.cli.blas import one_thread
+from paramserver.consensus.core import dataclass
+
+dataclass.ENFORCE_FROZEN = True
 
 # As in processes of ours. Set before NumPy is imported: threads of BLAS that wait for each other on a busy machine took
 # four times the CPU time of the one that computes.

@@ -73,6 +73,7 @@ def run(request: dict[str, Any], log: int, reports: int) -> None:
 
 
 if __name__ == "__main__":
+    importlib.import_module("paramserver.consensus.core.dataclass").ENFORCE_FROZEN = True
     for name in IMPORTS:
         importlib.import_module(name)
     assert len(os.listdir("/proc/self/task")) == 1, "an import started a thread, which no fork would have"

@@ -32,7 +32,12 @@ def made(decorator: Any, **options: Any) -> Any:
     [{}, {"frozen": True}, {"eq": False}, {"frozen": True, "order": True}, {"frozen": True, "kw_only": True}],
     ids=str,
 )
-def test_values_compare_hash_and_print_as_those_of_the_standard_library(options: dict[str, bool]) -> None:
+@pytest.mark.parametrize("enforced", [False, True], ids=["production", "tests"])
+def test_values_compare_hash_and_print_as_those_of_the_standard_library(
+    options: dict[str, bool], enforced: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("paramserver.consensus.core.dataclass.ENFORCE_FROZEN", enforced)
+
     def seen(cls: Any) -> list[Any]:
         one, same, other = cls(a=1, b=(2,)), cls(a=1, b=(2,), c=3), cls(a=1, b=(3,))
         hashable = cls.__hash__ is not None
@@ -45,6 +50,7 @@ def test_values_compare_hash_and_print_as_those_of_the_standard_library(options:
             hashable and len({one, same, other}),
             one < other if "order" in options else None,
             repr(one),
+            copy.copy(one) == one,
             dataclasses.astuple(dataclasses.replace(one, a=5)),
             getattr(cls, "__match_args__", None),
         ]
@@ -85,9 +91,20 @@ def test_a_class_keeps_its_own_methods() -> None:
     assert (repr(Name("a")), Name("a"), hash(Name("a"))) == ("a name", Name("A"), 5)
 
 
+def test_frozen_values_reject_assignments_in_tests() -> None:
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        Home(1, 2, b"u", "a:1").address = "b:2"  # type: ignore[misc]
+
+
 def test_values_can_be_copied_and_pickled() -> None:
     home = Home(1, 2, b"u", "a:1")
     assert pickle.loads(pickle.dumps(home)) == copy.deepcopy(home) == copy.copy(home) == home
+
+
+def test_enforcement_does_not_change_the_pickled_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    enforced = made(dataclass, frozen=True)(a=1)
+    monkeypatch.setattr("paramserver.consensus.core.dataclass.ENFORCE_FROZEN", False)
+    assert enforced.__getstate__() == made(dataclass, frozen=True)(a=1).__getstate__()
 
 
 def test_a_server_makes_no_class_by_the_standard_decorator() -> None:
