@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import argparse
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -27,10 +26,12 @@ from typing import TypeAlias
 if __package__ in (None, ""):  # run as a file
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.commits import changes, peer_etcd, peer_pysyncobj, report
+from benchmarks.commits import changes, peer_pysyncobj, report
 from benchmarks.commits.cluster import LoadFailed, Servers, load
 from benchmarks.commits.report import KIB, MIB, Result, Row
 from benchmarks.common import machine, results
+from benchmarks.peers import etcd as peer_etcd
+from benchmarks.peers.environment import Unavailable, interpreter, version
 from paramserver.lab.usage import cpu_s
 
 Loads: TypeAlias = Sequence[tuple[int, int]]
@@ -86,9 +87,10 @@ def measured(servers: Servers, mode: str, size: int, inflight: int, seconds: flo
 
 
 def etcd(folder: Path, options: argparse.Namespace) -> Result:
-    path = peer_etcd.program()
-    if path is None:
-        return {"missing": {"etcd": peer_etcd.INSTALL}}
+    try:
+        versions = peer_etcd.versions()
+    except Unavailable as install:
+        return {"missing": {"etcd": str(install)}}
     rows = []
     cluster = peer_etcd.Etcd(folder)
     try:
@@ -98,21 +100,21 @@ def etcd(folder: Path, options: argparse.Namespace) -> Result:
             rows.append(row("etcd", "unary", size, inflight, "fsync", found))
     finally:
         cluster.stop()
-    version = subprocess.run([path, "--version"], capture_output=True, text=True, check=True).stdout.split("\n", 1)[0]
-    return {"rows": rows, "peers": {"etcd": version.removeprefix("etcd Version: ")}}
+    return {"rows": rows, "peers": versions}
 
 
 def pysyncobj(folder: Path, options: argparse.Namespace) -> Result:
-    path = peer_pysyncobj.interpreter()
-    if path is None:
-        return {"missing": {"pysyncobj": peer_pysyncobj.INSTALL}}
+    try:
+        path = interpreter("pysyncobj")
+    except Unavailable as install:
+        return {"missing": {"pysyncobj": str(install)}}
     durability = "none; client in the leader's process"
     rows = []
     loads = wanted(PYSYNCOBJ_LOADS, options)
     for some in ([one for one in loads if one[1] == 1], [one for one in loads if one[1] > 1]):
         for found in peer_pysyncobj.run(folder, path, some, options.seconds) if some else ():
             rows.append(row("pysyncobj", "in process", found.pop("size"), found.pop("inflight"), durability, found))
-    return {"rows": rows, "peers": {"pysyncobj": peer_pysyncobj.version(path)}}
+    return {"rows": rows, "peers": {"pysyncobj": version("pysyncobj", "pysyncobj")}}
 
 
 def kills(folder: Path, options: argparse.Namespace) -> Result:

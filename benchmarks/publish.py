@@ -30,10 +30,10 @@ if __package__ in (None, ""):  # run as a file
 
 from benchmarks.common import machine, results
 from benchmarks.common.targets import Target
+from benchmarks.peers.environment import Unavailable
 from benchmarks.publishing import systems
 from benchmarks.publishing.orders import told
 from benchmarks.publishing.weights import Trained
-from benchmarks.pushpull.system import Unavailable
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.processes import Child
 from paramserver.wire.spec import NonFinite

@@ -4,7 +4,7 @@
 
 CPU seconds per GB of transport, sum, log, apply, digest, copy and checksum, each done alone with nothing of ours around
 it but the arithmetic (the last two are not in the floor); what a block costs a cluster however small it is (Python,
-messages, consensus), from steps of tiny blocks; and real steps of a cluster. The floor is that of the design: W pushes,
+messages, consensus), from steps of tiny blocks; and real steps of a cluster. The floor counts W pushes,
 W sums, W pulls and two replications of every byte, and three logs, applications and digests, whoever pushes. Takes
 about three minutes; `--quick` a fraction of one, and then the figures say nothing.
 

@@ -21,8 +21,9 @@ from typing import Any, TypeAlias
 import grpc
 import grpc.aio
 
-from benchmarks.commits import peer_etcd, wire
+from benchmarks.commits import wire
 from benchmarks.common import results
+from benchmarks.peers import etcd as peer_etcd
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.transport.grpc.arguments import client_arguments
 from paramserver.consensus.transport.options import TransportOptions

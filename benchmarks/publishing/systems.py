@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from benchmarks.peers import redis as peer_redis
+from benchmarks.peers.environment import interpreter
 from benchmarks.publishing.orders import give, told
-from benchmarks.pushpull.peers.environment import interpreter
-from benchmarks.pushpull.peers.redis import INSTALL, ask
-from benchmarks.pushpull.system import Unavailable
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
@@ -88,21 +86,13 @@ def ours(cluster: Cluster, elements: int, readers: int) -> System:
 
 def redis(cluster: Cluster, elements: int, readers: int) -> System:
     """A primary and a replica. Raises Unavailable."""
-    program = shutil.which("redis-server")
-    if program is None:
-        raise Unavailable(INSTALL)
+    peer_redis.program()
     python = interpreter("redis")
     with ReservedPorts(2) as ports:
         primary, replica = ports.numbers
-    line = [program, "--bind", "127.0.0.1", "--dir", str(cluster.folder), "--save", "", "--appendonly", "no"]
-    line += ["--repl-diskless-sync-delay", "0", "--client-output-buffer-limit", "replica 0 0 0"]
-    servers = [cluster.start_child("redis primary", [*line, "--port", str(primary)])]
-    cluster.wait_for(lambda: "PONG" in ask(primary, "PING"), "answer of the primary", START_S)
-    follow = ["--port", str(replica), "--replicaof", f"127.0.0.1 {primary}"]
-    servers.append(cluster.start_child("redis replica", [*line, *follow]))
-    linked = "master_link_status:up"
-    cluster.wait_for(lambda: linked in ask(replica, "INFO replication"), "link of the replica", START_S)
-    return System(cluster, "redis", str(primary), elements, readers, [one.pid for one in servers], python)
+    flags = peer_redis.IN_MEMORY
+    servers = peer_redis.start((primary, replica), flags, cluster.folder, cluster.start_child, cluster.wait_for)
+    return System(cluster, "redis", str(primary), elements, readers, [one.pid for one in servers.values()], python)
 
 
 def folder(cluster: Cluster, elements: int, readers: int) -> System:

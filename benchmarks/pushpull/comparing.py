@@ -12,11 +12,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from benchmarks.peers.environment import Unavailable
+from benchmarks.peers.processes import SystemFailed
 from benchmarks.pushpull import rows
 from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.ours import OurOptions, Ours
 from benchmarks.pushpull.peers.known import PEERS, PLAIN
-from benchmarks.pushpull.system import System, SystemFailed, Unavailable
+from benchmarks.pushpull.system import System
 from benchmarks.pushpull.trees import available_bytes
 from benchmarks.pushpull.turns import Effort, Turns, interleaved
 from paramserver.lab.errors import LabError

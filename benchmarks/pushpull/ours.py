@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.common import secured
+from benchmarks.peers.environment import Unavailable
 from benchmarks.pushpull.case import Case
-from benchmarks.pushpull.system import System, Unavailable
+from benchmarks.pushpull.system import System
 from paramserver.lab.cluster import Cluster, ServerOptions
 
 LEASE_FLAGS = ("--lease-ms", "3600000")

@@ -1,42 +1,25 @@
 """What a system under measurement is: processes that push and pull a `Case` when their gate lets them.
 
-Owns folder, gate, records, and the children that belong to none of ours or theirs alone. Invariant: everything is
-reaped by `close`. Must not know: turns, rows.
+Owns the gate and the records. Must not know: turns, rows.
 """
 
 from __future__ import annotations
 
-import shutil
 import sys
-import tempfile
-import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
 from pathlib import Path
-from types import TracebackType
 
+from benchmarks.peers.processes import Processes, SystemFailed
 from benchmarks.pushpull import pacing
 from benchmarks.pushpull.case import Case
-from benchmarks.pushpull.trees import Tree
-from paramserver.lab.patience import Patience
 from paramserver.lab.processes import Child
 
-POLL_S = 0.002
 FIRST_STEP_TIMEOUT_S = 120.0
 
 
-class SystemFailed(RuntimeError):
-    """A process ended, or took no step in time; its last words are in the message."""
-
-
-class Unavailable(Exception):
-    """A system that cannot run here; the message says what would change that."""
-
-
-class System(ABC):
+class System(Processes):
     """Subclasses start processes in `start`."""
 
-    name = ""
+    poll_s = 0.002
     durability = "none"
     transport = "tcp"
     variant = ""
@@ -48,16 +31,11 @@ class System(ABC):
     codecs: tuple[str, ...] = ("fp32",)
 
     def __init__(self, case: Case, *, malloc: bool = True) -> None:
+        super().__init__(malloc=malloc)
         self.case = case
-        self.folder = Path(tempfile.mkdtemp(prefix="paramserver-bench-"))
-        self.tree = Tree(malloc=malloc)
         self.gate = pacing.Gate(self.gate_file)
-        self.children: list[Child] = []
 
     # --- what subclasses say
-
-    @abstractmethod
-    def start(self) -> None: ...
 
     @property
     def recorders(self) -> int:
@@ -87,12 +65,6 @@ class System(ABC):
 
     # --- processes
 
-    def child(self, name: str, line: Sequence[str]) -> Child:
-        started = Child(name, line, self.folder / f"{name.replace(' ', '-')}.log", environment=self.tree.environment)
-        self.children.append(started)
-        started.start()
-        return started
-
     def module(self, name: str, module: str, *flags: object, python: str = sys.executable) -> Child:
         return self.child(name, [python, "-m", module, *map(str, flags)])
 
@@ -112,30 +84,3 @@ class System(ABC):
         wanted = self.gate.grant(steps)
         self.wait(lambda: self.taken() >= wanted, f"step {wanted}", timeout_s)
         return first, steps
-
-    def wait(self, condition: Callable[[], bool], what: str, timeout_s: float) -> None:
-        patience = Patience(timeout_s)
-        while not condition():
-            self.check()
-            if patience.over:
-                words = "\n".join(f"{child.name}: {child.last_words()}" for child in self.children)
-                raise SystemFailed(f"{self.name}: no {what} within {timeout_s:g} s\n{words}")
-            time.sleep(POLL_S)
-
-    def close(self) -> None:
-        for child in self.children:
-            child.kill()
-        shutil.rmtree(self.folder, ignore_errors=True)
-
-    def __enter__(self) -> System:
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()

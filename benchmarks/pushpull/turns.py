@@ -14,8 +14,9 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from benchmarks.peers.processes import SystemFailed
 from benchmarks.pushpull import pacing
-from benchmarks.pushpull.system import FIRST_STEP_TIMEOUT_S, System, SystemFailed
+from benchmarks.pushpull.system import FIRST_STEP_TIMEOUT_S, System
 from benchmarks.pushpull.trees import machine_busy_s, peak_bytes
 from paramserver.lab.patience import Patience
 from paramserver.lab.usage import cpu_s as cpu_s_of

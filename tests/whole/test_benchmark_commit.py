@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks import commit
-from benchmarks.commits import peer_etcd, report, wire
+from benchmarks.commits import report, wire
 from benchmarks.commits.client import Window
 from benchmarks.commits.cluster import Servers
 from benchmarks.commits.report import MIB
+from benchmarks.peers import etcd as peer_etcd
 from paramserver.lab.cluster import wait_for
 
 
@@ -82,7 +83,7 @@ def test_messages_of_the_benchmark_survive_the_wire() -> None:
 
 
 def test_a_peer_that_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_etcd, "program", lambda: None)
+    monkeypatch.setattr(peer_etcd.shutil, "which", lambda _: None)
     assert commit.etcd(tmp_path, None) == {"missing": {"etcd": peer_etcd.INSTALL}}  # type: ignore[arg-type]
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks import push_pull
+from benchmarks.peers import environment, redis
 from benchmarks.pushpull import report
 from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.links import OursThroughLinks
 from benchmarks.pushpull.ours import OurOptions
-from benchmarks.pushpull.peers import environment, redis
 
 
 def test_its_quick_slice_measures_ours_beside_one_replica_and_names_peers_that_are_missing(

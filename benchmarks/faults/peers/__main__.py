@@ -18,8 +18,9 @@ from benchmarks.common import machine, results
 from benchmarks.faults.peers import drill
 from benchmarks.faults.peers.known import PEERS
 from benchmarks.faults.peers.ledger import CHECKPOINT_EVERY, COMPUTE_S
-from benchmarks.faults.peers.system import KINDS, Peer, PeerFailed, Supervised
-from benchmarks.pushpull.system import Unavailable
+from benchmarks.faults.peers.system import KINDS, Peer, Supervised
+from benchmarks.peers.environment import Unavailable
+from benchmarks.peers.processes import SystemFailed
 
 REPETITIONS = 5
 
@@ -99,7 +100,7 @@ def attempt(kind: type[Peer], fault: str, seed: int) -> dict[str, Any]:
         try:
             found = drill.episode(kind, fault, seed)
             break
-        except (PeerFailed, OSError) as error:
+        except (SystemFailed, OSError) as error:
             found = {"peer": kind.name, "fault": fault, "seed": seed, "invalid": str(error)}
             if last:
                 break

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
-
-from benchmarks.commits import peer_etcd
-from benchmarks.faults.peers.system import Peer, PeerFailed
-from benchmarks.pushpull.system import Unavailable
+from benchmarks.faults.peers.system import Peer
+from benchmarks.peers import etcd as peer_etcd
+from benchmarks.peers.processes import SystemFailed
 
 NODE = "benchmarks.faults.peers.etcd_node"
 
@@ -23,10 +20,7 @@ class Etcd(Peer):
 
     @staticmethod
     def versions() -> dict[str, str]:
-        if shutil.which("etcd") is None:
-            raise Unavailable(peer_etcd.INSTALL)
-        said = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
-        return {"etcd": said.split("Version:")[1].split()[0]}
+        return peer_etcd.versions()
 
     def start(self) -> None:
         self._etcd = peer_etcd.Etcd(self.folder)
@@ -41,4 +35,4 @@ class Etcd(Peer):
         for name, address in self._etcd.addresses.items():
             if address == leader:
                 return self._etcd.members[name].pid
-        raise PeerFailed("etcd has no leader")
+        raise SystemFailed("etcd has no leader")

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import grpc
 
-from benchmarks.commits.peer_etcd import fields_of, put_request, varint
 from benchmarks.faults.peers.ledger import BLOCKS, Ledger, Unanswered
+from benchmarks.peers.etcd import fields_of, put_request, varint
 from paramserver.wire.channels import open_channel
 
 RANGE, TXN = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"

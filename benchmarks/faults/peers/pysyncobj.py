@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from benchmarks.faults.peers import ledger
-from benchmarks.faults.peers.system import Peer, PeerFailed
-from benchmarks.pushpull.peers.environment import interpreter, version
-from paramserver.lab.ports import ReservedPorts
+from benchmarks.faults.peers.system import Peer
+from benchmarks.peers.environment import interpreter, version
+from benchmarks.peers.processes import SystemFailed
+from benchmarks.peers.pysyncobj import addresses
 
 NODE = "benchmarks.faults.peers.pysyncobj_node"
 
@@ -25,10 +26,7 @@ class PySyncObj(Peer):
         return {"pysyncobj": version("pysyncobj", "pysyncobj")}
 
     def start(self) -> None:
-        with ReservedPorts(self.ranks) as ports:
-            addresses = [f"127.0.0.1:{number}" for number in ports.numbers]
-        for rank, me in enumerate(addresses):
-            others = ",".join(one for one in addresses if one != me)
+        for rank, (me, others) in enumerate(addresses(self.ranks)):
             self.worker(rank, NODE, "--me", me, "--others", others, python=self._python)
 
     def _leader(self) -> int:
@@ -36,7 +34,7 @@ class PySyncObj(Peer):
             told = [line for line in ledger.read(self.record_file(rank)) if line["event"] == "leader"]
             if told and told[-1]["leads"]:
                 return rank
-        raise PeerFailed("no node says that it leads")
+        raise SystemFailed("no node says that it leads")
 
     def server_pid(self) -> int:
         return self.workers[self._leader()].pid

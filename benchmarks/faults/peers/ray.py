@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
-
 from benchmarks.faults.peers import ledger
 from benchmarks.faults.peers.judge import Watched
 from benchmarks.faults.peers.ledger import CHECKPOINT_EVERY
-from benchmarks.faults.peers.system import KILL_SERVER, Peer, PeerFailed
-from benchmarks.pushpull.peers.environment import interpreter, version
+from benchmarks.faults.peers.system import KILL_SERVER, Peer
+from benchmarks.peers.environment import interpreter, version
+from benchmarks.peers.processes import SystemFailed
+from benchmarks.peers.ray import ENVIRONMENT
 
 NODE = "benchmarks.faults.peers.ray_node"
 
@@ -23,8 +22,8 @@ class Ray(Peer):
     def __init__(self) -> None:
         self._python = interpreter("ray")
         super().__init__()
-        # Names of its sockets lie below, and have to be short.
-        self._sockets = tempfile.mkdtemp(prefix="psray-", dir="/tmp")
+        self.tree.environment |= ENVIRONMENT
+        self._sockets = self.socket_folder()
 
     @staticmethod
     def versions() -> dict[str, str]:
@@ -39,7 +38,7 @@ class Ray(Peer):
     def _pid(self, who: str) -> int:
         starts = [line for line in ledger.read(self.record_file(0)) if line["event"] == "start"]
         if not starts:
-            raise PeerFailed("Ray's driver has not said who is who")
+            raise SystemFailed("Ray's driver has not said who is who")
         return int(starts[-1]["pids"][who])
 
     def server_pid(self) -> int:
@@ -51,10 +50,6 @@ class Ray(Peer):
     def records(self) -> list[Watched]:
         """The driver's, which speaks of all ranks."""
         return [Watched("driver", ledger.read(self.record_file(0)), tuple(range(self.ranks)))]
-
-    def close(self) -> None:
-        super().close()
-        shutil.rmtree(self._sockets, ignore_errors=True)
 
 
 class RayRestarts(Ray):

@@ -12,13 +12,11 @@ import os
 from pathlib import Path
 from typing import Any
 
-os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
-os.environ["RAY_DEDUP_LOGS"] = "0"
-
 import numpy as np
 import ray
 
 from benchmarks.faults.peers.ledger import BLOCKS, CHECKPOINT_EVERY, Ledger
+from benchmarks.peers import ray as peer_ray
 
 
 class Server:
@@ -62,15 +60,7 @@ def main() -> None:
     parser.add_argument("--restarts", action="store_true")
     parser.add_argument("--checkpoint")
     options = parser.parse_args()
-    ray.init(
-        address="local",
-        num_cpus=options.ranks + 1,
-        include_dashboard=False,
-        log_to_driver=False,
-        object_store_memory=100 << 20,
-        _temp_dir=options.folder,
-        _node_ip_address="127.0.0.1",
-    )
+    peer_ray.start(options.ranks + 1, 100, options.folder)
     forever = {"max_restarts": -1, "max_task_retries": -1} if options.restarts else {}
     server = ray.remote(Server).options(**forever).remote(options.ranks, options.checkpoint)
     remote = ray.remote(Worker).options(**forever)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
 from functools import partial
 
-from benchmarks.faults.peers.system import Peer, PeerFailed
-from benchmarks.pushpull.peers.environment import interpreter, version
-from benchmarks.pushpull.peers.redis import INSTALL, ask
-from benchmarks.pushpull.system import Unavailable
+from benchmarks.faults.peers.system import Peer
+from benchmarks.peers import redis
+from benchmarks.peers.environment import interpreter
+from benchmarks.peers.processes import SystemFailed
+from benchmarks.peers.redis import ask, says
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 
@@ -32,28 +31,15 @@ class Redis(Peer):
         self._servers: dict[int, Child] = {}
 
     @staticmethod
-    def program() -> str:
-        found = shutil.which("redis-server")
-        if found is None:
-            raise Unavailable(INSTALL)
-        return found
-
-    @staticmethod
     def versions() -> dict[str, str]:
-        Redis.program()
-        said = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout
-        return {"redis-server": said.split("v=")[1].split()[0], "redis-py": version("redis", "redis")}
+        return redis.versions()
 
     def start(self) -> None:
         with ReservedPorts(3 + SENTINELS) as ports:
             primary, *replicas = ports.numbers[:3]
             self._sentinels = ports.numbers[3:]
-        self._server(primary)
-        self.wait(partial(says, primary, "PING", "PONG"), "answer of the primary")
-        for port in replicas:
-            self._server(port, "--replicaof", f"127.0.0.1 {primary}")
-        for port in replicas:
-            self.wait(partial(says, port, "INFO replication", "master_link_status:up"), "link of a replica")
+        flags = ("--appendonly", "yes", "--appendfsync", "everysec")
+        self._servers = redis.start((primary, *replicas), flags, self.folder, self.child, self.wait)
         for port in self._sentinels:
             self._sentinel(port, primary)
         known = (f"num-other-sentinels\r\n$1\r\n{SENTINELS - 1}\r\n", f"num-slaves\r\n$1\r\n{len(replicas)}\r\n")
@@ -63,13 +49,6 @@ class Redis(Peer):
             places = ",".join(map(str, self._sentinels))
             self.worker(rank, NODE, "--sentinels", places, "--primary", PRIMARY, python=self._python)
 
-    def _server(self, port: int, *more: str) -> None:
-        folder = self.folder / f"redis-{port}"
-        folder.mkdir()
-        line = [self.program(), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
-        line += ["--appendonly", "yes", "--appendfsync", "everysec", "--repl-diskless-sync-delay", "0", *more]
-        self._servers[port] = self.child(f"redis {port}", line)
-
     def _sentinel(self, port: int, primary: int) -> None:
         path = self.folder / f"sentinel-{port}.conf"
         path.write_text(
@@ -78,16 +57,11 @@ class Redis(Peer):
             f"sentinel down-after-milliseconds {PRIMARY} {DOWN_AFTER_MS}\n"
             f"sentinel failover-timeout {PRIMARY} 60000\nsentinel parallel-syncs {PRIMARY} 1\n"
         )
-        self.child(f"sentinel {port}", [self.program(), str(path), "--sentinel"])
+        self.child(f"sentinel {port}", [redis.program(), str(path), "--sentinel"])
 
     def server_pid(self) -> int:
         said = ask(self._sentinels[0], f"SENTINEL GET-MASTER-ADDR-BY-NAME {PRIMARY}").split("\r\n")
         for port, child in self._servers.items():
             if str(port) in said:
                 return child.pid
-        raise PeerFailed(f"Sentinel knows no primary: {said}")
-
-
-def says(port: int, asked: str, *wanted: str) -> bool:
-    answer = ask(port, asked)
-    return all(one in answer for one in wanted)
+        raise SystemFailed(f"Sentinel knows no primary: {said}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from benchmarks.faults.peers.ledger import CHECKPOINT_EVERY
 from benchmarks.faults.peers.system import KILL_SERVER, KILL_WORKER, Peer, Supervised
-from benchmarks.pushpull.peers.environment import interpreter, version
+from benchmarks.peers.environment import interpreter, version
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 

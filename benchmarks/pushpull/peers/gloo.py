@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from benchmarks.peers.environment import Unavailable, interpreter, version
 from benchmarks.pushpull.case import Case
-from benchmarks.pushpull.peers.environment import interpreter, version
-from benchmarks.pushpull.system import System, Unavailable
+from benchmarks.pushpull.system import System
 from paramserver.lab.ports import ReservedPorts
 
 

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
-
+from benchmarks.peers.environment import interpreter, version
+from benchmarks.peers.ray import ENVIRONMENT
 from benchmarks.pushpull.case import Case
-from benchmarks.pushpull.peers.environment import interpreter, version
 from benchmarks.pushpull.system import System
-
-MIB = 1 << 20
 
 
 class Ray(System):
@@ -21,8 +17,8 @@ class Ray(System):
     def __init__(self, case: Case, *, malloc: bool = True) -> None:
         self._python = interpreter("ray")
         super().__init__(case, malloc=malloc)
-        # Names of its sockets lie below, and have to be short.
-        self._sockets = tempfile.mkdtemp(prefix="psray-", dir="/tmp")
+        self.tree.environment |= ENVIRONMENT
+        self._sockets = self.socket_folder()
 
     @staticmethod
     def versions() -> dict[str, str]:
@@ -38,16 +34,3 @@ class Ray(System):
         flags += ["--store-mb", 256 + (self.case.workers + 3) * 2 * self.case.model_mb, "--folder", self._sockets]
         flags += ["--gate", self.gate_file, "--record", self.record_file(0)]
         self.module("driver", "benchmarks.pushpull.peers.ray_node", *flags, python=self._python)
-
-    def close(self) -> None:
-        import os
-        import signal
-
-        pids = self.tree.pids()
-        super().close()
-        for pid in pids:  # those that Ray started
-            try:
-                os.kill(pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass
-        shutil.rmtree(self._sockets, ignore_errors=True)

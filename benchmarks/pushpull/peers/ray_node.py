@@ -4,16 +4,13 @@ made and steps, and its weights are what the workers are called with next."""
 from __future__ import annotations
 
 import argparse
-import os
 from pathlib import Path
 from typing import Any
-
-os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
-os.environ["RAY_DEDUP_LOGS"] = "0"
 
 import numpy as np
 import ray
 
+from benchmarks.peers import ray as peer_ray
 from benchmarks.pushpull.case import LEARNING_RATE, SEED
 from benchmarks.pushpull.pacing import Pace
 
@@ -55,15 +52,7 @@ def main() -> None:
     parser.add_argument("--gate", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
-    ray.init(
-        address="local",
-        num_cpus=options.workers + 1,
-        include_dashboard=False,
-        log_to_driver=False,
-        object_store_memory=options.store_mb << 20,
-        _temp_dir=options.folder,
-        _node_ip_address="127.0.0.1",
-    )
+    peer_ray.start(options.workers + 1, options.store_mb, options.folder)
     server = Server.remote(options.elements)
     workers = [Worker.remote(rank, options.elements) for rank in range(options.workers)]
     weights = None

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from benchmarks.peers.environment import interpreter, version
 from benchmarks.pushpull.case import Case
-from benchmarks.pushpull.peers.environment import interpreter, version
 from benchmarks.pushpull.system import System
 from paramserver.lab.ports import ReservedPorts
 

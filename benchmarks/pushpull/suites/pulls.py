@@ -13,11 +13,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import paramserver
+from benchmarks.peers.processes import SystemFailed
 from benchmarks.pushpull import rows
 from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.comparing import Found
 from benchmarks.pushpull.ours import OurOptions, Ours
-from benchmarks.pushpull.system import System, SystemFailed
+from benchmarks.pushpull.system import System
 from benchmarks.pushpull.turns import Effort, interleaved
 from paramserver.cli import server as server_command
 

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.faults.peers import __main__ as command
 from benchmarks.faults.peers import judge, ledger, report
 from benchmarks.faults.peers.judge import Watched
-from benchmarks.pushpull.system import Unavailable
+from benchmarks.peers.environment import Unavailable
 
 
 def worker(rank: int, *events: tuple[str, float, int], final: list[int] | None = None, struck: bool = False) -> Watched:

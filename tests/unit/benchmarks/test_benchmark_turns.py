@@ -5,12 +5,14 @@ from pathlib import Path
 import pytest
 
 from benchmarks import push_pull, terms
+from benchmarks.peers import environment
+from benchmarks.peers.environment import Unavailable
+from benchmarks.peers.processes import SystemFailed
 from benchmarks.pushpull import pacing, report, rows
 from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.comparing import Found, compare, fitting
 from benchmarks.pushpull.ours import OurOptions
-from benchmarks.pushpull.peers import environment
-from benchmarks.pushpull.system import System, SystemFailed, Unavailable
+from benchmarks.pushpull.system import System
 from benchmarks.pushpull.turns import Effort, Turn, Turns, interleaved, take_turn
 
 
@@ -143,7 +145,7 @@ def test_the_floor_is_the_sum_of_its_shares_and_falls_with_workers() -> None:
     for workers in (1, 2, 4):
         shares = terms.shares(found, workers)
         assert sum(shares.values()) == pytest.approx(terms.floor(found, workers), abs=0.005)
-    # As the design counts: 0.45 + 0.1 + 2 x 0.45 + 0.45 + 3 x (0.25 + 0.1 + 0.05) per GB of model, pushed and pulled.
+    # 0.45 + 0.1 + 2 x 0.45 + 0.45 + 3 x (0.25 + 0.1 + 0.05) per GB of model, pushed and pulled.
     assert terms.floor(found, 1) == pytest.approx(3.1 / 2)
     assert terms.floor(found, 1) > terms.floor(found, 2) > terms.floor(found, 4)
 

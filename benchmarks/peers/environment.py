@@ -6,10 +6,13 @@ import subprocess
 import sys
 from functools import cache
 
-from benchmarks.pushpull.system import Unavailable
 from benchmarks.pushpull.trees import ROOT
 
 INSTALL = "make install-peers"
+
+
+class Unavailable(Exception):
+    """A system that cannot run here; the message says what would change that."""
 
 
 @cache

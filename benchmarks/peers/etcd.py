@@ -7,11 +7,13 @@ answer to Status names who answers and who leads. Must not know: what is measure
 from __future__ import annotations
 
 import shutil
+import subprocess
 import time
 from pathlib import Path
 
 import grpc
 
+from benchmarks.peers.environment import Unavailable
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 from paramserver.wire.channels import open_channel
@@ -25,8 +27,18 @@ QUOTA_BYTES = 8 << 30
 """Its default of 2 GiB would end a run with large values."""
 
 
-def program() -> str | None:
-    return shutil.which("etcd")
+def program() -> str:
+    """Raises `Unavailable`."""
+    found = shutil.which("etcd")
+    if found is None:
+        raise Unavailable(INSTALL)
+    return found
+
+
+def versions() -> dict[str, str]:
+    """Raises `Unavailable`."""
+    output = subprocess.run([program(), "--version"], capture_output=True, text=True, check=True).stdout
+    return {"etcd": output.split("Version:")[1].split()[0]}
 
 
 def varint(value: int) -> bytes:
@@ -76,8 +88,6 @@ class Etcd:
 
     def __init__(self, folder: Path, members: int = 3) -> None:
         path = program()
-        if path is None:
-            raise FileNotFoundError(f"etcd is not installed: {INSTALL}")
         self._ports = ReservedPorts(2 * members)
         numbers = self._ports.numbers
         names = [f"m{at}" for at in range(members)]

@@ -1,0 +1,85 @@
+"""The processes and directories of one system under measurement.
+
+Invariant: `close` ends every process, including those that the system started itself. Must not know: what is measured.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Self
+
+from benchmarks.pushpull.trees import Tree
+from paramserver.lab.patience import Patience
+from paramserver.lab.processes import Child
+
+START_TIMEOUT_S = 60.0
+
+
+class SystemFailed(RuntimeError):
+    """A process ended or made no progress in time. The message has its last output."""
+
+
+class Processes(ABC):
+    name = ""
+    poll_s = 0.02
+
+    def __init__(self, *, malloc: bool) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="paramserver-bench-"))
+        self.tree = Tree(malloc=malloc)
+        self.children: list[Child] = []
+        self._folders = [self.folder]
+
+    @abstractmethod
+    def start(self) -> None: ...
+
+    def socket_folder(self) -> Path:
+        """A new directory whose path is short enough for Unix sockets."""
+        self._folders.append(Path(tempfile.mkdtemp(prefix="psray-", dir="/tmp")))
+        return self._folders[-1]
+
+    def child(self, name: str, line: Sequence[object]) -> Child:
+        log = self.folder / f"{name.replace(' ', '-')}.log"
+        started = Child(name, [str(word) for word in line], log, environment=self.tree.environment)
+        self.children.append(started)
+        started.start()
+        return started
+
+    def check(self) -> None:  # noqa: B027
+        """Called during `wait`. A subclass whose processes must not end raises `SystemFailed` here."""
+
+    def wait(self, condition: Callable[[], bool], what: str, timeout_s: float = START_TIMEOUT_S) -> None:
+        patience = Patience(timeout_s)
+        while not condition():
+            self.check()
+            if patience.over:
+                words = "\n".join(f"{child.name}: {child.last_words()}" for child in self.children)
+                raise SystemFailed(f"{self.name}: no {what} within {timeout_s:g} s\n{words}")
+            time.sleep(self.poll_s)
+
+    def close(self) -> None:
+        for pid in self.tree.pids():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        for child in self.children:
+            child.kill()
+        for folder in self._folders:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
