@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import tempfile
+import secrets
 import zipfile
 import zlib
 from collections.abc import Iterator
@@ -20,6 +20,7 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from paramserver.wire.file_names import sibling
 from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, packed, unpacked, weights_of
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
@@ -97,10 +98,9 @@ def read(path: Path) -> Checkpoint:
 
 @contextlib.contextmanager
 def _replacing(path: Path) -> Iterator[Path]:
-    number, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
-    temporary = Path(name)
+    temporary = sibling(path, prefix=".", suffix=f".{secrets.token_hex(6)}.tmp")
+    temporary.touch(0o600, exist_ok=False)
     try:
-        os.close(number)
         yield temporary
         _sync(temporary)
         temporary.chmod(0o666 & ~_umask())

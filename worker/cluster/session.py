@@ -25,6 +25,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from paramserver.wire.file_names import sibling
 from paramserver.wire.textfiles import TextFileError, decoded
 from paramserver.worker.errors import SessionFileError
 
@@ -155,7 +156,7 @@ def checked_place(place: str | os.PathLike[str]) -> Path:
 
 
 def _take_lock(path: Path) -> int:
-    lock_path = path.with_name(path.name + ".lock")
+    lock_path = sibling(path, suffix=".lock")
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         # The lock is on a file of its own: the session file is replaced on each start, and the lock would go with it.
@@ -257,7 +258,7 @@ def _damaged(path: Path) -> SessionFileError:
 def _write(path: Path, session: Session) -> None:
     fields = asdict(session) | {"format": FORMAT, "client": session.client.hex(), "secret": session.secret.hex()}
     data = json.dumps(fields, indent=1).encode() + b"\n"
-    temporary = path.with_name(path.name + ".new")
+    temporary = sibling(path, suffix=".new")
     try:
         with contextlib.suppress(FileNotFoundError):
             temporary.unlink()

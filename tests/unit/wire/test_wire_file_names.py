@@ -1,0 +1,44 @@
+"""Every file name that the file system accepts can be saved to, although temporary names are longer."""
+
+import os
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.wire.file_names import sibling
+from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.worker.checkpoint import files
+from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.cluster.session import SessionFile
+
+
+def test_a_short_name_is_kept(tmp_path: Path) -> None:
+    assert sibling(tmp_path / "run.json", prefix=".", suffix=".lock") == tmp_path / ".run.json.lock"
+
+
+def test_long_names_keep_different_siblings(tmp_path: Path) -> None:
+    paths = {sibling(tmp_path / ("训" * 84 + end), suffix=".lock") for end in ("a", "b")}
+    assert len(paths) == 2
+    for path in paths:
+        path.touch()
+        assert os.fsencode(path.name).decode().endswith(".lock")
+
+
+@pytest.mark.parametrize("name", ["训" * 83 + "ab.npz", "a" * 243 + ".safetensors"], ids=["npz", "safetensors"])
+def test_a_checkpoint_with_the_longest_name(tmp_path: Path, name: str) -> None:
+    if name.endswith(".safetensors"):
+        pytest.importorskip("safetensors")
+    spec = ModelSpec(name="m", tensors=(TensorSpec("w", (3,)),), optimizer=paramserver.sgd(0.1), ranks=1)
+    checkpoint = Checkpoint(spec=spec, step=4, weights=np.ones(3, np.float32), scalars=np.zeros((1, 0)))
+    files.write(tmp_path / name, checkpoint)
+    assert os.listdir(tmp_path) == [name]
+    assert files.read(tmp_path / name).step == 4
+
+
+def test_a_session_file_with_the_longest_name(tmp_path: Path) -> None:
+    for starts in (1, 2):
+        file = SessionFile.open(tmp_path / ("s" * 255), "ab" * 16)
+        file.close()
+        assert file.session.starts == starts
