@@ -73,6 +73,9 @@ class RuntimeOptions:
     """A snapshot is due, too, when the entries since the last one take this much memory beside their payload, or an
     eighth of the state's size if that is more. Commands that change nothing are short, so that millions would fit into
     the log of a large state."""
+    snapshot_shrink_bytes: int = 8 * MIB
+    """A snapshot is due, too, when the state has shrunk by this much and by two fifths since the last one. That returns
+    the disk space of what was deleted."""
     snapshot_retry_ms: int = 10_000
     """A snapshot that could not be written for lack of space, or of progress, is tried again after this time."""
     snapshot_budget_bytes: int = 64 * MIB
@@ -126,6 +129,10 @@ class RuntimeOptions:
         """Whether to begin a snapshot, with that much log since the last one."""
         entries_bytes_max = max(self.snapshot_entries_bytes, state_bytes // 8)
         return log_bytes > self.snapshot_due_bytes(state_bytes) or entries * ENTRY_MEMORY_BYTES > entries_bytes_max
+
+    def has_shrunk(self, before_bytes: int, state_bytes: int) -> bool:
+        """Whether a snapshot of a state of `before_bytes` is worth replacing by one of the present state."""
+        return before_bytes - state_bytes > max(self.snapshot_shrink_bytes, before_bytes * 2 // 5)
 
     def snapshot_due_bytes(self, state_bytes: int) -> int:
         """How long the log since the last snapshot may become before the next is begun."""

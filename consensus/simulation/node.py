@@ -223,7 +223,8 @@ class SimulatedNode:
         if self._runtime is not None:
             return
         self._context.trace.add(self._name, f"starts life {self._life}")
-        self.filesystem.faults = FaultPlan(capacity_bytes=self.filesystem.faults.capacity_bytes)
+        before = self.filesystem.faults
+        self.filesystem.faults = FaultPlan(capacity_bytes=before.capacity_bytes, copy_on_write=before.copy_on_write)
         try:
             self._start()
         except PowerLost as lost:

@@ -14,7 +14,6 @@ the log holds, when it is synced.
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
 
 from paramserver.consensus.core.checksum import crc32c
@@ -23,6 +22,7 @@ from paramserver.consensus.storage.interface import FileSystem, Identity, Recove
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.patience import patient
 from paramserver.consensus.storage.small_files import read_small, replace_small
+from paramserver.consensus.storage.wal.segments import NO_SPACE
 from paramserver.consensus.storage.wal.wal import Wal
 
 FORMAT_VERSION = 1
@@ -117,6 +117,6 @@ def _write(filesystem: FileSystem, folder: str, boot: str) -> None:
     try:
         replace_small(filesystem, folder, _FILE, [line, f"{crc32c(line):08x}\n".encode()])
     except OSError as error:
-        if error.errno == errno.ENOSPC:
+        if error.errno in NO_SPACE:
             raise StorageFull(f"no space for {path}") from error
         raise StorageFailed(f"writing {path}: {error}") from error

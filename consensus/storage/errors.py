@@ -3,7 +3,7 @@
 StorageError
 ├── StorageFailed     write or sync failed: the page cache cannot be trusted, the process ends (exit code 74)
 │   └── LogLost       nothing of a log that held something can be read
-├── StorageFull       no space; nothing was written
+├── StorageFull       no space; nothing was lost, and the call can be repeated
 ├── SnapshotDamaged   a snapshot file fails its checks
 ├── UnknownFormat     a file carries a newer or unknown version
 ├── LossRefused       an operator's acceptance of a loss that does not fit the folder; nothing was written
@@ -30,7 +30,7 @@ class LogLost(StorageFailed):
 
 
 class StorageFull(StorageError):
-    """The disk is full; nothing of this batch was written."""
+    """The disk is full. Nothing was lost, and the call can be repeated."""
 
 
 class SnapshotDamaged(StorageError):

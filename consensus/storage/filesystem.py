@@ -8,11 +8,12 @@ nothing. Must not know: formats.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import os
+import struct
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
 
 from paramserver.consensus.core.interface import Payload
@@ -27,6 +28,8 @@ ZEROS_BYTES = 1 << 20
 SYNC_BYTES = 8 << 20
 """Zeros made durable at a time. A sync of the log must wait for them: with a whole segment of 64 MiB at a time it
 waited for up to 700 ms, and the leader took the disk for stalled."""
+FS_IOC_GETFLAGS, FS_IOC_SETFLAGS, FS_NOCOW_FL = 0x80086601, 0x40086602, 0x00800000
+"""From linux/fs.h, for x86-64 and Arm64."""
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
@@ -67,6 +70,7 @@ class OsFile:
         return os.fstat(self._descriptor).st_size
 
     def preallocate(self, length: int) -> None:
+        self._overwrite_in_place()
         os.posix_fallocate(self._descriptor, 0, length)
         # Write zeros instead of only allocating space: a sync after writing to unwritten extents also costs a commit of
         # the file system's journal.
@@ -75,6 +79,13 @@ class OsFile:
             self.pwrite([memoryview(zeros)[: min(ZEROS_BYTES, length - offset)]], offset)
             if (offset + ZEROS_BYTES) % SYNC_BYTES == 0:
                 self.datasync()
+
+    def _overwrite_in_place(self) -> None:
+        """Turn off copy-on-write for an empty file (`chattr +C`), so that btrfs needs no new space to overwrite it.
+        Other file systems reject or ignore the flag."""
+        with contextlib.suppress(OSError):
+            (flags,) = struct.unpack_from("I", fcntl.ioctl(self._descriptor, FS_IOC_GETFLAGS, bytes(8)))
+            fcntl.ioctl(self._descriptor, FS_IOC_SETFLAGS, struct.pack("I4x", flags | FS_NOCOW_FL))
 
     def datasync(self) -> None:
         os.fdatasync(self._descriptor)
@@ -142,7 +153,7 @@ class OsFileSystem:
             return "unknown"
 
 
-@contextmanager
+@contextlib.contextmanager
 def _folder(path: str) -> Iterator[int]:
     """A descriptor of the folder."""
     descriptor = RESERVE.open(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))

@@ -116,8 +116,9 @@ class LogStore(Protocol):
 
     def write(self, appends: Sequence[GroupAppend]) -> None:
         """Write all appends as one batch, with one gathered write of at most `flush_bytes_max` (8 MiB) unless one entry
-        is larger. Begins new segments as needed. Raises `StorageFull` before anything was written, so that the caller
-        can try again, and `StorageFailed` otherwise. On a full disk appends without commands go into a reserve."""
+        is larger. Begins new segments as needed. Raises `StorageFull` if there is no space: the caller must pass the
+        same append objects again later, in each group's order. Raises `StorageFailed` otherwise. On a full disk appends
+        without commands go into a reserve."""
 
     def sync(self) -> None:
         """Make all written batches durable. Raises `StorageFailed`: the process must end (bug: sync_retried)."""

@@ -47,6 +47,8 @@ class FaultPlan:
     no_descriptor_more: int = 0
     capacity_bytes: int = 1 << 62
     """Total size of all files; a call that would exceed it gets ENOSPC."""
+    copy_on_write: bool = False
+    """Overwriting needs as much free space as is written. A write that lacks it stores what fits, and gets ENOSPC."""
     fired: bool = False
 
 
@@ -113,6 +115,12 @@ class MemoryFile:
             if not self._filesystem.dead:
                 self._inode.write(data, offset)
             raise PowerLost(f"while writing {self._path}")
+        faults = self._filesystem.faults
+        if faults.copy_on_write and len(data) > (free := faults.capacity_bytes - self._filesystem.used_bytes()):
+            if free > 0:
+                self._inode.write(data[:free], offset)
+            faults.fired = True
+            raise OSError(errno.ENOSPC, "no space left to copy on write", self._path)
         self._filesystem.grow(max(0, offset + len(data) - len(self._inode.volatile)), self._path)
         self._inode.write(data, offset)
 

@@ -5,10 +5,15 @@ Owns `WalOptions`. Invariant: what `validate` accepts can be used as it is. Must
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.storage.wal.batches import ALIGN_BYTES
 
 SEGMENT_BYTES_MIN = 4 * ALIGN_BYTES
+LOG_MULTIPLE, LOG_BYTES = 8, 512 << 20
+"""Between two snapshots a group writes this multiple of its state's size, but at most `LOG_BYTES` or the state's size,
+whichever is more. These are the runtime's defaults; here they only decide how many files are worth keeping."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,7 +29,9 @@ class WalOptions:
     there is none when the log needs the next segment, the log waits until one is made."""
     retired_segments_max: int = 8
     """Files without live entries that are kept to be recycled; or as many as the log has needed before, if that is
-    more, unless the disk is full. The others are removed."""
+    more, unless the disk is full. The others are removed, and so are those beyond `retired_limit`."""
+    retired_bytes_min: int = 64 << 20
+    """Files of this total size may be kept for recycling however small the groups' states are."""
     held_segments_max: int = 8
     """Live entries may be spread over this many segments more than they would fill. Beyond that, the live entries of
     the segment that holds the least are written again, which frees it, if they take little space. Beyond two such
@@ -37,6 +44,12 @@ class WalOptions:
     recovered_bytes_max: int = 4 << 20
     """Payload of each group's newest entries that is in memory after the log was opened. The rest is read when it is
     needed."""
+
+    def retired_limit(self, snapshot_bytes: Iterable[int]) -> int:
+        """How many files are worth keeping for groups with snapshots of these sizes: twice the log that they write
+        between snapshots. The limit falls when a model is deleted, which returns the space."""
+        log_bytes = sum(min(LOG_MULTIPLE * size, max(LOG_BYTES, size)) for size in snapshot_bytes)
+        return max(self.retired_bytes_min, 2 * log_bytes) // self.segment_bytes
 
     def validate(self) -> None:
         """Raises `ValueError` that lists all problems."""
@@ -54,6 +67,7 @@ class WalOptions:
         for name in (
             "spare_segments",
             "retired_segments_max",
+            "retired_bytes_min",
             "held_segments_max",
             "open_copy_bytes_max",
             "recovered_bytes_max",

@@ -185,9 +185,8 @@ class SnapshotFile:
     def _publish(self) -> None:
         file = self._open_file()
         file.datasync()
-        file.close()
-        self._file = None
         self._filesystem.rename(self._temporary, self._path)
+        self.leave()
         self._filesystem.sync_directory(self._folder)
 
     def _flush(self) -> None:
@@ -243,7 +242,7 @@ class SnapshotFiles:
                     continue
                 for name in filesystem.listdir(f"{directory}/{folder}"):
                     if name.endswith(_TEMPORARY):
-                        filesystem.unlink(f"{directory}/{folder}/{name}")
+                        self._discard(f"{directory}/{folder}/{name}")
         except OSError as error:
             raise StorageFailed(f"opening the snapshots in {directory}: {error}") from error
 
@@ -263,7 +262,7 @@ class SnapshotFiles:
                 return
             for name in self._filesystem.listdir(folder):
                 if name.endswith(_RECEIVING) and name != f"{keep_snapshot_id}{SUFFIX}{_RECEIVING}":
-                    self._filesystem.unlink(f"{folder}/{name}")
+                    self._discard(f"{folder}/{name}")
         except OSError as error:
             raise StorageFailed(f"removing half-received snapshots in {folder}: {error}") from error
 
@@ -316,7 +315,7 @@ class SnapshotFiles:
                 snapshot_id = name.removesuffix(SUFFIX)
                 if name != snapshot_id and snapshot_id != keep_snapshot_id:
                     if self._index(group, snapshot_id) <= keep.index:
-                        self._filesystem.unlink(f"{folder}/{name}")
+                        self._discard(f"{folder}/{name}")
         except OSError as error:
             raise StorageFailed(f"removing older snapshots in {folder}: {error}") from error
 
@@ -369,9 +368,17 @@ class SnapshotFiles:
         try:
             if self._filesystem.exists(folder):
                 for name in self._filesystem.listdir(folder):
-                    self._filesystem.unlink(f"{folder}/{name}")
+                    self._discard(f"{folder}/{name}")
         except OSError as error:
             raise StorageFailed(f"removing snapshots in {folder}: {error}") from error
+
+    def _discard(self, path: str) -> None:
+        """Delete a file that is not needed. On a full copy-on-write file system that may fail; it is deleted later."""
+        try:
+            self._filesystem.unlink(path)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
 
     def _index(self, group: GroupId, snapshot_id: str) -> int:
         """The index up to which the snapshot goes; -1 when it is unreadable."""

@@ -100,15 +100,20 @@ def write(*appends: GroupAppend) -> Operation:
 
 
 def unless_full(group: int, count: int, term: int = 1) -> Operation:
-    """Append so many entries; what finds no space was not written at all."""
+    """Append so many entries; what finds no segment was not written at all. A blocked write is repeated."""
 
     def run(wal: Wal, model: Model) -> None:
         _, snap, log, _, _ = model.states[-1][0].get(group, NEW)
         last = log[-1][0] if log else snap.index if snap is not None else 0
-        try:
-            synced(append(group, last + 1, last + count, term, 1500))(wal, model)
-        except StorageFull:
-            model.states.pop()
+        new = append(group, last + 1, last + count, term, 1500)
+        for _ in range(2):
+            try:
+                return synced(new)(wal, model)
+            except StorageFull as full:
+                model.states.pop()
+                if "to write the log" not in str(full):
+                    break
+        return None
 
     return run
 

@@ -88,6 +88,7 @@ class SnapshotManager:
             kept_for=self.sender.kept_for,
             recorded=self._recorded,
             resume=resume,
+            newest_bytes=newest.size_bytes if newest is not None else 0,
         )
         self.receiver = SnapshotReceiver(services, group=group, replica=replica, answer=send, offer=self._offer)
         self.rebuild = StateRebuild(

@@ -58,7 +58,7 @@ class _Work:
 
 class SnapshotWriter:
     """Writes for one replica. `kept_for`: the first index of the log that a peer will still need, or None; `resume`:
-    apply the entries that wait."""
+    apply the entries that wait; `newest_bytes`: the size of the snapshot that the replica starts with."""
 
     def __init__(
         self,
@@ -70,6 +70,7 @@ class SnapshotWriter:
         kept_for: Callable[[], int | None],
         recorded: Callable[[SnapshotMeta], None],
         resume: Callable[[], None],
+        newest_bytes: int = 0,
     ) -> None:
         self._services = services
         self._group = group
@@ -83,6 +84,10 @@ class SnapshotWriter:
         """(index, bytes) of applied entries that may still be in the log."""
         self._since_bytes = self._since_entries = 0
         """Of the log since the last snapshot."""
+        self._state_bytes = self._stored_bytes = self._captured_bytes = newest_bytes
+        """The size of the state: now, in the newest snapshot, and in the one that was begun last."""
+        self._largest_bytes = newest_bytes
+        """The largest size of the state since the newest snapshot was begun."""
         self._wanted = False
         self._not_before_ms = 0
         self._number = 0
@@ -103,7 +108,8 @@ class SnapshotWriter:
         self._sizes.extend(batch.sizes)
         self._since_bytes += sum(size for _, size in batch.sizes)
         self._since_entries += len(batch.sizes)
-        if self._services.options.snapshot_due(
+        self._state_bytes, self._largest_bytes = batch.state_bytes, max(self._largest_bytes, batch.state_bytes)
+        if self._has_shrunk() or self._services.options.snapshot_due(
             log_bytes=self._since_bytes, entries=self._since_entries, state_bytes=batch.state_bytes
         ):
             self.want()
@@ -112,6 +118,9 @@ class SnapshotWriter:
         else:
             self._applying_waits = False
             self._waits_since_ms = 0
+
+    def _has_shrunk(self) -> bool:
+        return self._services.options.has_shrunk(self._stored_bytes, self._state_bytes)
 
     def want(self) -> None:
         """Write a snapshot as soon as no other group of the node is writing one."""
@@ -142,6 +151,7 @@ class SnapshotWriter:
         if capture is None:
             self._end()
             return
+        self._captured_bytes = self._state_bytes
         self._work = _Work(number, capture, self._services.clock.now_ms())
         self._next(self._work)
 
@@ -288,7 +298,11 @@ class SnapshotWriter:
     def _was_recorded(self, number: int) -> None:
         """The snapshot with that number was recorded. It may have been given up, and another one begun."""
         if self.active and number == self._number:
+            self._stored_bytes = self._captured_bytes
+            self._largest_bytes = max(self._captured_bytes, self._state_bytes)
             self._end()
+            if self._has_shrunk():  # while it was written
+                self.want()
 
     def _end(self) -> None:
         self.active = False
@@ -301,13 +315,15 @@ class SnapshotWriter:
             return self._core.status().first_index
         options = self._services.options
         needed = self._kept_for()
-        keep_from, held = meta.index + 1, 0
+        keep_from, held, keep_bytes = meta.index + 1, 0, options.keep_bytes_max
+        if options.has_shrunk(self._largest_bytes, meta.size_bytes):
+            keep_bytes = min(keep_bytes, meta.size_bytes)  # the tail is mostly about what was deleted
         for index, size in reversed(self._sizes):
             if index > meta.index:
                 continue
             held += size
             wanted = needed is not None and index >= needed
-            if held > (options.transfer_keep_bytes_max if wanted else options.keep_bytes_max):
+            if held > (options.transfer_keep_bytes_max if wanted else keep_bytes):
                 break
             keep_from = index
         return keep_from
@@ -320,6 +336,7 @@ class SnapshotWriter:
     def restored(self, meta: SnapshotMeta) -> None:
         """The state was replaced by that snapshot's."""
         self.forget_below(meta.index + 1)
+        self._state_bytes = self._stored_bytes = self._largest_bytes = meta.size_bytes
         self._since_bytes = self._since_entries = 0
 
     def stop(self) -> None:

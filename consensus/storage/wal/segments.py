@@ -56,7 +56,7 @@ class Prepared:
 class SegmentPool:
     """Keeps `spares_wanted` files of `segment_bytes`, one more after a `rest`, and one of `reserve_bytes` ready. Of the
     files that the log does not need any more, it keeps up to `retired_max` to recycle them; or up to `retired_useful`,
-    if that is more and the disk is not full. The others are deleted."""
+    if that is more and the disk is not full; but never more than `retired_limit`. The others are deleted."""
 
     def __init__(
         self,
@@ -79,6 +79,8 @@ class SegmentPool:
         self.retired_useful = 0
         """How many retired files the log will need again if it grows as it did before; set by the log. A long log
         releases all its segments at once, and making new ones filled with zeros costs as much as writing the log."""
+        self.retired_limit = retired_max
+        """How many retired files the present size of the groups' states justifies; set by the log."""
         self._lock = threading.Lock()
         self._preparing = threading.Lock()
         self._next_number = next_number
@@ -130,6 +132,20 @@ class SegmentPool:
             self._retired.append((number, capacity))
         self.unprepared = True
 
+    def free_space(self) -> bool:
+        """The disk is full: delete one retired or spare file. False if there is none, or it cannot be deleted."""
+        with self._lock:
+            self.full = self.unprepared = True
+            if self._retired:
+                number, capacity = self._retired.pop()
+            elif self._spares:
+                spare = self._spares.pop()
+                spare.file.close()
+                number, capacity = spare.number, spare.capacity
+            else:
+                return False
+        return self._delete(number, capacity)
+
     def rest(self) -> None:
         """Nothing is written at the moment, so `prepare` makes one spare more. When the next burst takes it, no other
         has to be filled with zeros at once, which would take half of the disk from the burst."""
@@ -148,7 +164,7 @@ class SegmentPool:
                 except StorageFull:
                     pass
                 keep = self._retired_max if self.full else max(self._retired_max, self.retired_useful)
-                if not self._trim(keep) or not self.full:
+                if not self._trim(min(keep, self.retired_limit)) or not self.full:
                     return
 
     def _fill(self) -> None:
@@ -188,7 +204,7 @@ class SegmentPool:
         number = self._number()
         path = segment_path(self._directory, number)
         try:
-            file = self._recycle(capacity, number, path) or self._create(capacity, path)
+            file = self._recycle(capacity, number, path) or self._new(capacity, number, path)
             try:
                 self._filesystem.sync_directory(self._directory)
             except OSError as error:
@@ -196,6 +212,10 @@ class SegmentPool:
                     file.close()
                     self.retire(number, capacity)
                     raise StorageFull(f"no file can be opened in {self._directory}: {error}") from error
+                if error.errno in NO_SPACE:  # The file gets another name before it is used, so no sync is repeated.
+                    file.close()
+                    self.retire(number, capacity)
+                    raise StorageFull(f"no space to sync {self._directory}: {error}") from error
                 raise
         except StorageFull:
             self.full = True
@@ -225,6 +245,14 @@ class SegmentPool:
                 raise StorageFull(f"no file can be opened in {self._directory}: {error}") from error
             raise
 
+    def _new(self, capacity: int, number: int, path: str) -> File:
+        try:
+            return self._create(capacity, path)
+        except StorageFull:
+            if self._filesystem.exists(path):
+                self._delete(number, 0)
+            raise
+
     def _create(self, capacity: int, path: str) -> File:
         file: File | None = None
         try:
@@ -237,23 +265,27 @@ class SegmentPool:
                 file.close()
             if error.errno not in NO_ROOM:
                 raise
-            if file is not None:
-                self._filesystem.unlink(path)
             raise StorageFull(f"no space for a segment of {capacity} bytes in {self._directory}: {error}") from error
 
     def _trim(self, keep: int) -> bool:
         """Delete retired files that have another size than `segment_bytes`, and those beyond `keep`. Returns whether
-        there were any."""
+        any was deleted."""
         with self._lock:
             wanted = [entry for entry in self._retired if entry[1] == self._segment_bytes][:keep]
-            surplus = [number for number, capacity in self._retired if (number, capacity) not in wanted]
+            surplus = [entry for entry in self._retired if entry not in wanted]
             self._retired = wanted
-        for number in surplus:
-            try:
-                self._filesystem.unlink(segment_path(self._directory, number))
-            except OSError as error:
+        return sum(self._delete(number, capacity) for number, capacity in surplus) > 0
+
+    def _delete(self, number: int, capacity: int) -> bool:
+        """False if deleting needs space too, as it may on a copy-on-write file system. The file stays retired then."""
+        try:
+            self._filesystem.unlink(segment_path(self._directory, number))
+        except OSError as error:
+            if error.errno not in NO_SPACE:
                 raise StorageFailed(f"removing segment {number}: {error}") from error
-        return bool(surplus)
+            self.retire(number, capacity)
+            return False
+        return True
 
 
 def _size(filesystem: FileSystem, path: str) -> int:

@@ -5,6 +5,8 @@ Owns the order in which everything becomes durable. Invariants:
 * snapshot records, hard state and entries form one ordered stream (bug: hard_state_not_durable);
 * when `sync` returns, everything written is durable; after the first failed write or sync every call raises
   `StorageFailed` (bug: sync_retried);
+* a write that finds no space, as on a copy-on-write file system, has not failed: it is repeated with the same bytes at
+  the same place, and until then nothing else is written, released or recycled;
 * after a start the log never continues in an old segment: recovered records that may be in the page cache only are
   written to a new one and synced before `open` returns (W3 recovered-is-rewritten);
 * a segment's file is used again only when it holds no live entry and a later table is durable.
@@ -15,6 +17,7 @@ Must not know: threads, messages, what entries mean.
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -22,7 +25,7 @@ from itertools import islice
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
-from paramserver.consensus.core.interface import Entry, EntryKind, GroupId, ReplicaId
+from paramserver.consensus.core.interface import Entry, EntryKind, GroupId, Payload, ReplicaId
 from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import FileSystem, GroupAppend, Identity, RecoveredGroup, Recovery
 from paramserver.consensus.storage.options import WalOptions
@@ -31,11 +34,11 @@ from paramserver.consensus.storage.wal.append import entry_record, plan_head, re
 from paramserver.consensus.storage.wal.batches import Plan, encode_batch, payload_offsets, plan_batch
 from paramserver.consensus.storage.wal.entry_reader import EntryReader, Place
 from paramserver.consensus.storage.wal.live_entries import LiveLog
+from paramserver.consensus.storage.wal.opening import entries_to_open, live_log
 from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, Record
-from paramserver.consensus.storage.wal.recovery import Recovered, load_entries, read_log
-from paramserver.consensus.storage.wal.replay import GroupReplay, Position
+from paramserver.consensus.storage.wal.recovery import Recovered, read_log
 from paramserver.consensus.storage.wal.rewrite import SegmentRewriter
-from paramserver.consensus.storage.wal.segments import Prepared, SegmentPool
+from paramserver.consensus.storage.wal.segments import NO_SPACE, Prepared, SegmentPool
 from paramserver.consensus.storage.wal.tables import (
     NO_FLAGS,
     Head,
@@ -59,6 +62,14 @@ class _Active:
     prepared: Prepared
     first_batch: int
     end: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Encoded:
+    """The next batch of the active segment, until it is written."""
+
+    plan: Plan
+    buffers: list[Payload]
 
 
 class Wal:
@@ -93,6 +104,15 @@ class Wal:
         self._failed = ""
         self._room = 0
         """Bytes left for commands in the active segment."""
+        self._encoded: _Encoded | None = None
+        self._queued: deque[Plan | Prepared] = deque()
+        """The batches and changes of segment that follow `_encoded`."""
+        self._blocked = False
+        """`_encoded` found no space. The tables of the groups are ahead of the disk until it is written."""
+        self._accepted: list[GroupAppend] = []
+        """Appends of a `write` that was blocked. The caller passes them again, and they are skipped then."""
+        self._releases: dict[GroupId, int] = {}
+        """Releases that wait until the log is not blocked."""
         self._rewriter = SegmentRewriter(
             filesystem, directory, held_max=options.held_segments_max, segment_bytes=options.segment_bytes
         )
@@ -163,13 +183,24 @@ class Wal:
 
     def write(self, appends: Sequence[GroupAppend]) -> None:
         """Write all appends, as one batch or, above `flush_bytes_max`, as several; `sync` makes them durable. Raises
-        `StorageFull` before anything was written, `StorageFailed` otherwise; `InvariantViolated` for a gap in a group's
-        entries or a payload that does not match its CRC."""
-        records = [record for append in appends for record in records_of(append)]
+        `StorageFull` (pass the same append objects again later), `StorageFailed`; `InvariantViolated` for a gap in a
+        group's entries or a payload that does not match its CRC."""
+        self._resume()
+        accepted = set(map(id, self._accepted))
+        new = [append for append in appends if id(append) not in accepted]
+        records = [record for append in new for record in records_of(append)]
         if records:
             urgent = all(record.kind is not Kind.ENTRY or record.detail != EntryKind.NORMAL for record in records)
-            self._write(list(split(records, self._options.flush_bytes_max)), urgent=urgent)
+            try:
+                self._write(list(split(records, self._options.flush_bytes_max)), urgent=urgent)
+            except StorageFull:
+                if self._blocked:
+                    self._accepted += new
+                raise
             self._last_real = self._written
+        if accepted:
+            passed = set(map(id, appends))
+            self._accepted = [append for append in self._accepted if id(append) not in passed]
         self._rewrite()
 
     def sync(self) -> None:
@@ -183,7 +214,9 @@ class Wal:
         """The group does not need its entries below that index any more. Those that no durable snapshot record covers
         are kept all the same."""
         self._usable()
-        if group in self._groups:
+        if self._blocked:
+            self._releases[group] = max(below_index, self._releases.get(group, 0))
+        elif group in self._groups:
             with self._placing:
                 self._groups[group].release(below_index)
             self._retire_due = True
@@ -218,6 +251,10 @@ class Wal:
     def idle(self) -> None:
         """See `LogStore.idle`. Slow work is left to `prepare`, because an append may come at any moment."""
         self._usable()
+        try:
+            self._resume()
+        except StorageFull:
+            return
         self._rewrite()
         self._cover()
         self._pool.rest()
@@ -230,18 +267,21 @@ class Wal:
         if self._active is not None:
             self._active.prepared.file.close()
             self._active = None
+        for step in self._queued:
+            if isinstance(step, Prepared):
+                step.file.close()
         self._pool.close()
 
     @property
     def full(self) -> bool:
         """There is no space for another segment, so new commands should be refused before they are appended. `prepare`
         looks for space again."""
-        return self._pool.full
+        return self._pool.full or self._blocked
 
     @property
     def exhausted(self) -> bool:
         """The disk is full, and the rest of the current segment is kept for entries that were appended before."""
-        return self._pool.full and self._room < self._options.segment_bytes // 2
+        return self._blocked or (self._pool.full and self._room < self._options.segment_bytes // 2)
 
     @property
     def segment_count(self) -> int:
@@ -254,9 +294,28 @@ class Wal:
         active = self._usable()
         places = self._acquire(active, plans, urgent=urgent)
         for plan, prepared in zip(plans, places, strict=True):
-            if prepared is not None:
-                self._rotate(prepared)
-            self._append(plan)
+            self._queued += (plan,) if prepared is None else (prepared, plan)
+        self._write_queued()
+
+    def _write_queued(self) -> None:
+        while self._queued:
+            step = self._queued.popleft()
+            if isinstance(step, Prepared):
+                self._rotate(step)
+            else:
+                self._append(step)
+
+    def _resume(self) -> None:
+        """Finish a write that found no space, if there is one. Raises `StorageFull`."""
+        if not self._blocked:
+            return
+        with self._placing:
+            self._put()
+        self._write_queued()
+        self._last_real = self._written
+        releases, self._releases = self._releases, {}
+        for group, below_index in releases.items():
+            self.release(group, below_index)
 
     def _acquire(self, active: _Active, plans: list[Plan], *, urgent: bool) -> list[Prepared | None]:
         """The new segment for each batch that needs one. All are taken before the first byte is written, so that
@@ -315,7 +374,7 @@ class Wal:
         active = self._usable()
         prepared = active.prepared
         try:
-            noted = self._track_all(plan, prepared.number, active.end)
+            noted = None if _only_copies(plan) else self._track_all(plan, prepared.number, active.end)
             if noted is not None:
                 plan = plan_batch(noted)
             buffers = encode_batch(
@@ -326,7 +385,35 @@ class Wal:
         except InvariantViolated as error:
             self._failed = str(error)
             raise
-        self._io("writing the log", lambda: prepared.file.pwrite(buffers, active.end))
+        self._encoded = _Encoded(plan, buffers)
+        self._put()
+
+    def _put(self) -> None:
+        """Write the encoded batch. If overwriting needs new space and there is none, unused files are deleted to make
+        some. Raises `StorageFull` if that does not help."""
+        active, encoded = self._usable(), self._encoded
+        assert encoded is not None
+        prepared, plan = active.prepared, encoded.plan
+
+        def write() -> None:
+            try:
+                prepared.file.pwrite(encoded.buffers, active.end)
+            except OSError as error:
+                if error.errno not in NO_SPACE:
+                    raise
+                raise StorageFull(f"no space to write the log in {self._directory}: {error}") from error
+
+        while True:
+            try:
+                self._io("writing the log", write)
+                break
+            except StorageFull:
+                self._blocked = True
+                if not self._pool.free_space():
+                    raise
+        if _only_copies(plan):  # Not before, because entries are read back from where the tables say.
+            self._track_all(plan, prepared.number, active.end)
+        self._encoded, self._blocked = None, False
         active.end += plan.length
         self._room = 0 if prepared.reserve else prepared.capacity - active.end
         self._written += 1
@@ -402,6 +489,8 @@ class Wal:
     def _sync(self) -> None:
         self._datasync()
         self._durable = self._written
+        if self._blocked:
+            return  # The records of the new snapshots may not be written yet.
         for number in self._new_snapshots:
             group = self._groups[number]
             group.durable_snapshot_index = group.snapshot.index if group.snapshot is not None else 0
@@ -417,7 +506,7 @@ class Wal:
         damage, not as a torn tail."""
         if self._written != self._durable:
             self._sync()
-        if self._last_real <= self._covered or self._usable().prepared.reserve:
+        if self._blocked or self._last_real <= self._covered or self._usable().prepared.reserve:
             return
         try:
             self._write([plan_batch([])], urgent=True)
@@ -429,10 +518,12 @@ class Wal:
     def _retire(self) -> None:
         """Release segments without live entries, once a later table is durable."""
         active = self._usable()
-        if not self._retire_due or active.first_batch > self._durable:
+        if self._blocked or not self._retire_due or active.first_batch > self._durable:
             return
         held = {run.segment for group in self._groups.values() for run in group.runs} | {self._rewriter.segment}
         self._longest = max(self._longest, len(self._segments))
+        sizes = (group.snapshot.size_bytes for group in self._groups.values() if group.snapshot is not None)
+        self._pool.retired_limit = self._options.retired_limit(sizes)
         self._pool.retired_useful = self._longest - sum(row.number in held for row in self._segments)
         for row in self._segments:
             if row.number not in held:
@@ -485,31 +576,15 @@ class Wal:
         not be durable (W3 recovered-is-rewritten). A small log is copied as a whole, which frees its old segments, and
         so is everything that is left in damaged segments. The marks of groups that lost something are in the same
         batch. Returns the groups' entries; the newest of them have their payload."""
-        places = {number: group.prefix() for number, group in recovered.groups.items()}
-        live_bytes = sum(place.length for group in places.values() for _, place in group)
-        everything = live_bytes <= self._options.open_copy_bytes_max
-        entries: dict[GroupId, list[Entry]] = {}
-        copies: list[Record] = []
-        copied: set[tuple[GroupId, int]] = set()
-        for number, found in places.items():
-            again = {
-                index
-                for index, place in found
-                if everything or place.segment in recovered.damaged or not recovered.durable(place)
-            }
-            newest = _newest(found, self._options.recovered_bytes_max)
-            wanted = again.union(index for index, _ in found if index >= newest)
-            loaded = load_entries(patient(self._filesystem), self._directory, found, wanted)
-            copies += [entry_record(Kind.COPY, number, entry) for entry in loaded if entry.index in again]
-            copied |= {(number, index) for index in again}
-            entries[number] = [entry if entry.index >= newest else entry.left_out() for entry in loaded]
+        entries, copies = entries_to_open(patient(self._filesystem), self._directory, recovered, self._options)
+        copied = {(record.group, record.index) for record in copies}
         for number, group in recovered.groups.items():
-            self._groups[number] = _live(group, copied, self._pool.next_number)
+            self._groups[number] = live_log(group, copied, self._pool.next_number)
         needed = plan_head(self._head_record(), copies).length
         self._pool.prepare()  # Before `take`, so that a start on a full disk can use the reserve.
         prepared = self._pool.take(needed, urgent=True)
         for number, group in recovered.groups.items():
-            self._groups[number] = _live(group, copied, prepared.number)
+            self._groups[number] = live_log(group, copied, prepared.number)
         self._active = _Active(prepared, self._written + 1)
         self._append(plan_head(self._head_record(), copies))
         self._last_real = self._written
@@ -543,22 +618,5 @@ class Wal:
             raise StorageFailed(f"{what} in {self._directory}: {error}") from error
 
 
-def _newest(found: Sequence[tuple[int, Position]], bytes_max: int) -> int:
-    """The lowest index from which on the payloads take at most `bytes_max`."""
-    held = 0
-    for index, place in reversed(found):
-        held += place.length
-        if held > bytes_max:
-            return index + 1
-    return 0
-
-
-def _live(group: GroupReplay, copied: set[tuple[GroupId, int]], copy_segment: int) -> LiveLog:
-    """The table of a recovered group: its entries up to the first one that could not be read."""
-    live = LiveLog(group.group, group.hard_state, group.snapshot, marks=group.marks, create=group.create)
-    live.durable_snapshot_index = group.snapshot.index if group.snapshot is not None else 0
-    for index, place in group.prefix():
-        # The offset of a copy is set when it is written.
-        segment = copy_segment if (group.group, index) in copied else place.segment
-        live.extend(index, index, place.term, segment, HEADER_BYTES + place.length, (place.offset,))
-    return live
+def _only_copies(plan: Plan) -> bool:
+    return all(row.kind is Kind.COPY for row in plan.rows)

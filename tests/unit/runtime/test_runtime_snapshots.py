@@ -7,7 +7,7 @@ import pytest
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.transport.interface import Channel, Envelope, SnapshotAnswer, SnapshotChunk
-from tests.unit.runtime.cluster import Cluster, Node
+from tests.unit.runtime.cluster import Cluster, Journal, Node
 
 SMALL = RuntimeOptions(snapshot_log_bytes_min=2000, keep_bytes_max=0)
 
@@ -44,6 +44,34 @@ def test_a_snapshot_is_due_by_log_bytes_and_releases_the_log() -> None:
         assert status.core.first_index == status.core.snapshot_index + 1
         assert node.writer.releases[-1] == (1, status.core.first_index)
     assert len(cluster.disks[leader.runtime.node].listdir("snapshots/group-1")) == 1
+
+
+class Deleting(Journal):
+    def apply(self, entry):
+        return self.commands.clear() if entry.payload == b"delete" else super().apply(entry)
+
+    def size_bytes(self) -> int:
+        return sum(map(len, self.commands))
+
+
+@pytest.mark.parametrize("while_written", [False, True])
+def test_a_state_that_shrinks_replaces_its_snapshot_and_its_log(while_written: bool) -> None:
+    options = RuntimeOptions(snapshot_log_bytes_min=1 << 30, snapshot_shrink_bytes=1000)
+    cluster = Cluster(nodes=1, options=options, machine=Deleting)
+    node = cluster.leader()
+    cluster.commit(*numbered(100))
+    if while_written:
+        node.threads.held.add("files")
+    with node.runtime.input():
+        node.handle._snapshots.want()
+    cluster.run(50)
+    cluster.commit(b"delete")
+    node.threads.held.clear()
+    cluster.run(200)
+    status = node.handle.status()
+    assert (status.snapshots_written, node.handle._snapshots.newest.size_bytes) == (2, 0)
+    assert status.core.first_index == status.core.snapshot_index + 1
+    assert len(cluster.disks[1].listdir("snapshots/group-1")) == 1
 
 
 def test_a_snapshot_is_due_by_the_number_of_entries_too() -> None:
