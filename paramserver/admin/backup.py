@@ -34,6 +34,7 @@ from paramserver.admin.backup_folder import (
 )
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
+from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.checksum import block_digest
 from paramserver.wire.layout import FLOAT, Layout
 from paramserver.wire.listing import listed
@@ -182,7 +183,7 @@ def _size(model: Description) -> int:
 def _save(
     client: Client, to: Unfinished, cut: Cut, model: Description, timeout_s: float, report: Report
 ) -> StoredModel:
-    name, file = model.spec.name, f"model-{model.model}.npz"
+    name, file, pinned = model.spec.name, f"model-{model.model}.npz", cut.step(model)
     rounds = client.rounds(name) if model.spec.mode is Mode.ROUNDS else []
     try:
         with report.progress(name) as progress:
@@ -190,7 +191,8 @@ def _save(
     except CheckpointError as error:
         raise BackupError(error.cause, GO_ON) from None
     stored = to.stored(file)
-    report.line(f"{name}: version {saved.step}, {stored.size} bytes")
+    unfinished = " (the last complete step; the next one is unfinished)" * (saved.step < pinned)
+    report.line(f"{name}: version {saved.step}{unfinished}, {stored.size} bytes")
     rates = needed_rates(model.rates, saved.step)
     return StoredModel(name, model.model, model.generation, saved.step, stored, _rounds(rounds, saved.step), rates)
 
@@ -305,22 +307,22 @@ class _Compared:
 def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
     model, layout, found = client.describe(checkpoint.spec.name).model, Layout(checkpoint.spec), _Compared()
     answers = status.ask_cluster(list(client.nodes.values()), blocks=True, model=model)
+    unfinished = checkpoint.unfinished
+    updated = blocks_in(unfinished.blocks if unfinished is not None else ())
     for (_, block), replicas in status.block_states(answers, model).items():
-        right = _digest(checkpoint, layout, block)
+        version, weights = checkpoint.step, checkpoint.weights
+        if unfinished is not None and block in updated:
+            version, weights = version + 1, unfinished.weights
+        arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *checkpoint.slots)]
+        right = block_digest(version, arrays, checkpoint.scalars[block].tolist()).hex()
         for node, state in replicas.items():
-            if state.version != checkpoint.step:
-                found.trained |= state.version > checkpoint.step
+            if state.version != version:
+                found.trained |= state.version > version
             elif state.digest:
                 found.nodes.add(node)
                 if state.digest != right:
                     found.differing.append(f"block {block} has another digest on node {node}")
     return found
-
-
-def _digest(checkpoint: Checkpoint, layout: Layout, block: int) -> str:
-    place = layout.block_slice(block)
-    arrays = [array[place].data.cast("B") for array in (checkpoint.weights, *checkpoint.slots)]
-    return block_digest(checkpoint.step, arrays, checkpoint.scalars[block].tolist()).hex()
 
 
 def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:

@@ -29,6 +29,8 @@ HEADER_BYTES_MAX = 32_768
 """Leaves room for the hyperparameters of the largest number of parameter groups."""
 MESSAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + HEADER_BYTES_MAX + 16
 """Bound for gRPC's receive limit on the hot path."""
+NEXT_WEIGHTS_PART = 255
+"""The `part` of a checkpoint that holds a block's weights after an unfinished step. It is sent last."""
 STEP_MAX = 2**62
 """Steps, versions, views and epochs stay below: no sum of two of them overflows anywhere."""
 SCALARS_MAX = 1 + BLOCK_TENSORS_MAX

@@ -5,6 +5,7 @@ own name; the optimizer's arrays are `optimizer/SLOT/TENSOR` (no tensor's name h
 `optimizer/scalars`, fp64, a row a block. Beside them stands one JSON text, which says what the file is, and the digest
 of each array. Version 2 is written only for a model with parameter groups or tracked state: buffers have no optimizer
 arrays, shorter rows of numbers are padded with zeros, and `state/N` holds the bytes of the N-th record.
+Version 3 is written only for an unfinished step: `unfinished/N` holds the next weights of a run of blocks from N on.
 Invariants: `unpacked(packed(c)) == c`; what `unpacked` returns has been checked against its own spec and
 digests, in full, before anything else is done with it; it raises only CheckpointError. Must not know: clusters, file
 formats (`files.py`).
@@ -20,6 +21,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.wire.block_runs import Runs, blocks_in, runs_of
 from paramserver.wire.checksum import digest
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.listing import listed
@@ -30,13 +32,22 @@ from paramserver.wire.spec import Codec, Mode, ModelSpec, NonFinite, Reduction, 
 from paramserver.worker.errors import CheckpointError
 
 KIND = "paramserver checkpoint"
-VERSION = 2
-OPTIMIZER, SCALARS, STATE = "optimizer/", "optimizer/scalars", "state/"
+VERSION = 3
+OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 32 << 20
 """Of the JSON text: 65,536 tensors with names of 200 characters fit."""
 
 Arrays: TypeAlias = dict[str, npt.NDArray[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Unfinished:
+    """The part of the next step that was applied when training stopped. `weights` (elements,) holds the next version of
+    `blocks`, and the checkpoint's optimizer state of these blocks belongs to that version."""
+
+    blocks: Runs
+    weights: Flat
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +67,7 @@ class Checkpoint:
     rates: tuple[tuple[int, float], ...] = ()
     origin: str = ""
     records: tuple[Record, ...] = ()
+    unfinished: Unfinished | None = None
 
     @property
     def nbytes(self) -> int:
@@ -87,10 +99,14 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     arrays |= {f"{STATE}{at}": np.frombuffer(one.value, np.uint8) for at, one in enumerate(checkpoint.records)}
     if checkpoint.scalars.size:
         arrays[SCALARS] = checkpoint.scalars
+    version = 2 if checkpoint.spec.param_groups or checkpoint.records else 1
+    if (unfinished := checkpoint.unfinished) is not None:
+        version = 3
+        arrays |= {name: unfinished.weights[place] for name, place in _places(layout, unfinished.blocks).items()}
     arrays = {name: np.ascontiguousarray(values).reshape(values.shape) for name, values in arrays.items()}
     text = {
         "kind": KIND,
-        "version": VERSION if checkpoint.spec.param_groups or checkpoint.records else 1,
+        "version": version,
         "model": _spec_to_json(checkpoint.spec),
         "step": checkpoint.step,
         "learning_rates": [list(one) for one in checkpoint.rates],
@@ -99,7 +115,17 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     }
     if checkpoint.records:
         text["records"] = [[one.key, one.rank, one.step, len(one.value)] for one in checkpoint.records]
+    if unfinished is not None:
+        text["unfinished"] = [list(run) for run in unfinished.blocks]
     return arrays, json.dumps(text)
+
+
+def _places(layout: Layout, blocks: Runs) -> dict[str, slice]:
+    """The arrays of an unfinished step, and which elements of the model each one holds."""
+    return {
+        f"{UNFINISHED}{first}": slice(layout.block_slice(first).start, layout.block_slice(first + count - 1).stop)
+        for first, count in blocks
+    }
 
 
 def read_text(text: str) -> dict[str, Any]:
@@ -113,9 +139,9 @@ def read_text(text: str) -> dict[str, Any]:
         raise CheckpointError("its description is no JSON", "the file is damaged, or not one of paramserver") from None
     if not isinstance(said, dict) or said.get("kind") != KIND:
         raise CheckpointError("it is no checkpoint of paramserver", "expected a file that `model.save` wrote")
-    if said.get("version") not in (1, VERSION):
+    if said.get("version") not in (1, 2, VERSION):
         raise CheckpointError(
-            f"it is of version {str(said.get('version'))[:20]}, this program reads 1 and {VERSION}",
+            f"it is of version {str(said.get('version'))[:20]}, this program reads 1 to {VERSION}",
             "use a newer paramserver",
         )
     return said
@@ -131,6 +157,8 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         origin = str(said["origin"])[:500]
         owners = [(str(key), rank, at, size) for key, rank, at, size in said.get("records", ())]
         numbers = [step, *(at for at, _ in rates), *(number for owner in owners for number in owner[1:])]
+        updated = tuple((first, count) for first, count in said.get("unfinished", ()))
+        numbers += [number for run in updated for number in run]
         sound = all(type(one) is int and 0 <= one < STEP_MAX for one in numbers) and isinstance(digests, dict)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise CheckpointError(f"its description cannot be read: {error!r}"[:300], "the file is damaged") from None
@@ -152,7 +180,16 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
     if powers.size:
         expected[SCALARS] = (powers.shape, np.dtype("<f8"))
     expected |= {f"{STATE}{at}": ((owner[3],), np.dtype(np.uint8)) for at, owner in enumerate(owners)}
+    if any(first + count > layout.blocks for first, count in updated) or updated != runs_of(blocks_in(updated)):
+        raise CheckpointError("its description is wrong: invalid blocks of an unfinished step", "the file is damaged")
+    places = _places(layout, updated)
+    expected |= {name: ((place.stop - place.start,), FLOAT) for name, place in places.items()}
     _check_arrays(arrays, expected, digests)
+    unfinished = None
+    if updated:
+        unfinished = Unfinished(updated, np.zeros(layout.elements, FLOAT))
+        for name, place in places.items():
+            unfinished.weights[place] = arrays[name]
     parts = [layout.flatten({t.name: arrays[t.name] for t in spec.tensors})]
     buffers = {t.name: np.broadcast_to(np.float32(0), t.shape) for t in spec.tensors if t.buffer}
     for name in names:
@@ -160,7 +197,8 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
     if powers.size:
         powers = np.array(arrays[SCALARS], np.float64)
     if spec.non_finite is not NonFinite.ALLOW:
-        _check_finite(arrays, {name: form for name, form in expected.items() if name not in buffers})
+        exempt = {*buffers, *places}  # the servers check the weights of an unfinished step, block by block
+        _check_finite(arrays, {name: form for name, form in expected.items() if name not in exempt})
     records = tuple(Record(*owner[:3], arrays[f"{STATE}{at}"].tobytes()) for at, owner in enumerate(owners))
     return Checkpoint(
         spec=spec,
@@ -171,6 +209,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         rates=rates,
         origin=origin,
         records=records,
+        unfinished=unfinished,
     )
 
 

@@ -16,14 +16,15 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.wire.frames import NEXT_WEIGHTS_PART
 from paramserver.wire.layout import Flat, Layout
-from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.checkpoint.contents import Checkpoint, Unfinished
 from paramserver.worker.cluster.catalogue import Catalogue, Description, LoadGrant
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
-from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.worker.push.initial_values import Sender
 from paramserver.worker.transport.network import Network
 
@@ -102,10 +103,28 @@ class Loader:
                 self._cluster, grant.model, grant.epoch, self._catalogue, part=place, scalars=scalars, stored=stored
             )
             await self._sender.send(self._network, self._routes, part, layout)
+        if checkpoint.unfinished is not None:
+            await self._send_unfinished(grant, checkpoint.unfinished, layout)
         values = RankValues(self._network, self._cluster, self._routes, self._catalogue, grant.model)
         for record in checkpoint.records:
             await values.put(None, record)
         return await open_(grant.model, grant.epoch)
+
+    async def _send_unfinished(self, grant: LoadGrant, unfinished: Unfinished, layout: Layout) -> None:
+        for first, count in unfinished.blocks:
+            blocks = range(first, first + count)
+            self._sender = Sender(
+                self._cluster, grant.model, grant.epoch, self._catalogue, part=NEXT_WEIGHTS_PART, blocks=blocks
+            )
+            try:
+                await self._sender.send(self._network, self._routes, unfinished.weights, layout)
+            except InvalidArgument as error:
+                if not error.cause.startswith("part"):
+                    raise
+                raise FailedPrecondition(
+                    "the checkpoint contains an unfinished step, which servers of this version cannot load",
+                    "upgrade all servers first",
+                ) from None
 
     async def _renew(self, grant: LoadGrant) -> Description:
         """Renew the lease until the model is open, and return it. Raises FailedPrecondition if the lease ended, because
@@ -121,7 +140,7 @@ class Loader:
                         return described  # opening the model ended the lease
                 raise FailedPrecondition(
                     f"the lease of this load ended: {error.cause}",
-                    "this process stood still, or was cut off, for longer than a lease; load it again",
+                    "this process was paused or disconnected for longer than its lease; load the checkpoint again",
                 ) from None
             except ParameterServerError:
                 continue

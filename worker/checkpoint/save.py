@@ -1,30 +1,29 @@
 """Reads a whole model at one step while it is being trained (R4 pinned-step).
 
-Invariants: every block is returned at version `step`, weights and the optimizer's state alike, however far training
-goes meanwhile; the pin, which has the servers keep that version, is always released, at the latest by the end of its
-lease. Must not know: files, threads.
+Invariants: every block is returned at version `step`, however far training goes meanwhile; if training stalls before
+the pinned version, the last complete step is returned (`blocks.py`); the pin, which has the servers keep that version,
+is always released, at the latest by the end of its lease. Must not know: files, threads.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from dataclasses import dataclass
+from typing import Any
 
-import numpy as np
-
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.records import Record
-from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
+from paramserver.wire.layout import Layout
+from paramserver.worker.checkpoint.blocks import BlockReader, Blocks
+from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
-from paramserver.worker.concurrency.tasks import beside
-from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError
-from paramserver.worker.pull.puller import Puller, Want
+from paramserver.worker.concurrency.tasks import beside, first_of
+from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, ParameterServerError
+from paramserver.worker.pull.puller import Puller
 from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.spec import check_trained
 from paramserver.worker.transport.network import Network
@@ -35,23 +34,44 @@ RENEWALS_A_LEASE = 4
 RELEASE_TIMEOUT_S = 5.0
 """How long releasing the pin may take. If it takes longer, the end of its lease releases it."""
 SMALLEST_LEASE_MS = 100
+STALL_S = 3.0
+"""If no block arrives for this long, a save checks whether training has stopped before the pinned version."""
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """`step`: the version that the file holds; `size`: its bytes."""
+    """The result of saving a checkpoint.
+
+    Attributes:
+        path: The file that was written.
+        step: The version of the weights in the file.
+        size: The size of the file in bytes.
+    """
 
     path: str
     step: int
     size: int
 
 
+class _PinnedTooFar(Exception):
+    """The pin was placed ahead of training, which then stopped more than one step before it."""
+
+
 class Saver:
-    """Saves one model, once."""
+    """Saves one model, once. With `stall_s=None` it always waits for the pinned version."""
 
     def __init__(
-        self, *, network: Network, cluster: Cluster, routes: Routes, catalogue: Catalogue, replicas: Replicas | None
+        self,
+        *,
+        network: Network,
+        cluster: Cluster,
+        routes: Routes,
+        catalogue: Catalogue,
+        replicas: Replicas | None,
+        stall_s: float | None = STALL_S,
     ) -> None:
+        self._stall_s = stall_s
+        self._arrivals = 0
         self._network = network
         self._cluster = cluster
         self._routes = routes
@@ -68,7 +88,7 @@ class Saver:
         if self._puller is None:
             return self._catalogue.problem
         problems = [f"group {group}: {problem}" for group, problem in sorted(self._puller.problems.items())]
-        return "; ".join([f"version {self.step} is awaited", *problems])
+        return "; ".join([f"waiting for all blocks to reach version {self.step}", *problems])
 
     async def run(self, name: str, step: int | None, progress: Progress) -> Checkpoint:
         """Read the model. `progress(bytes so far, bytes in all)` is called on the event loop, first with 0 once the
@@ -77,14 +97,26 @@ class Saver:
         model = self.model = await self._catalogue.describe(name)
         check_trained(model.spec)
         if not model.open:
-            raise FailedPrecondition(f"model {name!r} has no values yet", "wait until it was initialised")
-        pin = await self._catalogue.pin(model, step)
+            raise FailedPrecondition(f"model {name!r} has no values yet", "wait until a worker has initialized it")
 
         async def rates() -> tuple[tuple[int, float], ...]:
             # A new learning rate that holds from an earlier step may have become final meanwhile.
             return (await self._catalogue.describe_again(model)).rates
 
-        return await self.read(model, pin, progress, rates)
+        while True:
+            try:
+                pin = await self._catalogue.pin(model, step)
+            except FailedPrecondition:
+                # The last complete step cannot be pinned once some blocks have passed it, but it can still be read.
+                if step is None or not await self._is_unfinished(model, step):
+                    raise
+                pin = await self._catalogue.pin(model, None)
+            with contextlib.suppress(_PinnedTooFar):
+                return await self.read(model, pin, progress, rates, exact=pin.step == step)
+
+    async def _is_unfinished(self, model: Description, step: int) -> bool:
+        """Whether the step from this version is applied in some blocks only."""
+        return self._stall_s is not None and set(await self._reader(model).versions()) == {step, step + 1}
 
     async def read(
         self,
@@ -92,62 +124,96 @@ class Saver:
         pin: PinGrant,
         progress: Progress,
         rates: Callable[[], Awaitable[tuple[tuple[int, float], ...]]],
+        *,
+        exact: bool = False,
     ) -> Checkpoint:
-        """Read a version that is pinned, and release it. `rates()`: asked when it was read. As `run` otherwise."""
+        """Read a version that is pinned, and release it. `rates()`: asked when it was read. `exact`: wait for that
+        version even if training stalls. As `run` otherwise."""
         self.model = model
         async with self._released(model, pin):
             self.step = pin.step
-            pulling = self._pull(model, pin, progress)
-            weights, slots, scalars, records = await beside(pulling, self._keep(model, pin))
+            pulling = self._pull(model, pin, progress, exact=exact)
+            blocks = await beside(pulling, self._keep(model, pin))
             known = await rates()
         return Checkpoint(
             spec=model.spec,
-            step=pin.step,
-            weights=weights,
-            slots=slots,
-            scalars=scalars,
-            records=records,
-            rates=needed_rates(known, pin.step),
+            step=blocks.step,
+            weights=blocks.weights,
+            slots=blocks.slots,
+            scalars=blocks.scalars,
+            unfinished=blocks.unfinished,
+            records=blocks.records,
+            rates=needed_rates(known, blocks.step),
             origin=f"cluster {self._cluster.identity.hex()}, model {model.model}, generation {model.generation}",
         )
 
-    async def _pull(
-        self, model: Description, pin: PinGrant, progress: Progress
-    ) -> tuple[Flat, tuple[Flat, ...], np.ndarray, tuple[Record, ...]]:
+    async def _pull(self, model: Description, pin: PinGrant, progress: Progress, *, exact: bool) -> Blocks:
+        reader, reported = self._reader(model), 0
+        progress(0, reader.total_bytes)
+
+        def read(step: int, updated: Collection[int] = ()) -> Coroutine[Any, Any, Blocks]:
+            done = 0
+
+            def arrived(size: int) -> None:
+                nonlocal done, reported
+                self._arrivals += 1
+                done += size
+                reported = min(max(reported, done), reader.total_bytes)
+                progress(reported, reader.total_bytes)
+
+            return reader.read(step, arrived, updated)
+
+        if self._stall_s is None or exact:
+            return await read(pin.step)
+        return await first_of(read(pin.step), self._when_stalled(reader, pin.step, read, self._stall_s))
+
+    async def _when_stalled(
+        self,
+        reader: BlockReader,
+        pinned: int,
+        read: Callable[[int, Collection[int]], Coroutine[Any, Any, Blocks]],
+        stall_s: float,
+    ) -> Blocks:
+        """Read the last complete step, if training stops before all blocks have reached the pinned version."""
+
+        async def changed(versions: list[int]) -> None:
+            while await reader.versions() == versions:  # noqa: ASYNC110 (servers announce no versions)
+                await asyncio.sleep(stall_s)
+
+        while True:
+            arrivals = self._arrivals
+            await asyncio.sleep(stall_s)
+            if self._arrivals != arrivals:
+                continue
+            versions = await reader.versions()
+            if min(versions) < pinned - 1:
+                raise _PinnedTooFar
+            if min(versions) < pinned:
+                updated = {block for block, version in enumerate(versions) if version == pinned}
+                with contextlib.suppress(Gone):  # training has resumed
+                    blocks = await first_of(read(pinned - 1, updated), changed(versions))
+                    # The pin does not protect the tracked state of that step once training continues.
+                    if blocks is not None and await reader.versions() == versions:
+                        return blocks
+
+    def _reader(self, model: Description) -> BlockReader:
         layout = Layout(model.spec)
-        slots = 0 if self.weights_only else len(model.spec.optimizer.slots)
-        parts = [np.zeros(layout.elements, FLOAT) for _ in range(1 + slots)]
-        total, done = FLOAT.itemsize * (layout.elements + slots * layout.trained_elements), 0
-        progress(done, total)
 
-        def arrived(size: int) -> None:
-            nonlocal done
-            done += size
-            progress(done, total)
+        def puller(arrived: Callable[[int], None]) -> Puller:
+            self._puller = Puller(
+                network=self._network,
+                cluster=self._cluster,
+                routes=self._routes,
+                model=lambda: model,
+                layout=layout,
+                replicas=self._replicas,
+                arrived=arrived,
+                unknown=lambda: self._catalogue.check_exists(model),
+            )
+            return self._puller
 
-        self._puller = Puller(
-            network=self._network,
-            cluster=self._cluster,
-            routes=self._routes,
-            model=lambda: model,
-            layout=layout,
-            replicas=self._replicas,
-            arrived=arrived,
-            unknown=lambda: self._catalogue.check_exists(model),
-        )
-        scalars = initial_scalars(layout)
-        numbers, tracked = min(1, scalars.shape[1]), False
-        for place, part in enumerate(parts):
-            want = Want(version=pin.step, part=place, pinned=True, numbers=numbers)
-            blocks = range(layout.trained_blocks) if place and layout.trained_blocks < layout.blocks else None
-            for block, one in (await self._puller.pull(want, part, blocks)).items():
-                scalars[block, : len(one.scalars)] = one.scalars
-                tracked |= one.records
-        records: tuple[Record, ...] = ()
-        if tracked and not self.weights_only:
-            values = RankValues(self._network, self._cluster, self._routes, self._catalogue, model)
-            records = await values.all(pin.step)
-        return parts[0], tuple(parts[1:]), scalars, records
+        values = RankValues(self._network, self._cluster, self._routes, self._catalogue, model)
+        return BlockReader(layout, puller, values, weights_only=self.weights_only)
 
     @contextlib.asynccontextmanager
     async def _released(self, model: Description, pin: PinGrant) -> AsyncIterator[None]:
@@ -167,9 +233,9 @@ class Saver:
                 raise
             except FailedPrecondition as error:
                 raise FailedPrecondition(
-                    f"version {pin.step} is pinned no more: {error.cause}",
-                    "the pin's lease ended while this process stood still or was cut off, or it was held for half an "
-                    "hour; save again",
+                    f"the servers no longer keep version {pin.step}: {error.cause}",
+                    "this process was paused or disconnected for longer than its lease, or the save took over 30 "
+                    "minutes; save again",
                 ) from None
             except ParameterServerError:
                 continue

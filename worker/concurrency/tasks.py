@@ -38,3 +38,15 @@ async def beside(work: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, None
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def first_of(*coroutines: Coroutine[Any, Any, T]) -> T:
+    """Return or raise as the first coroutine to finish does, and cancel the others."""
+    tasks = [asyncio.ensure_future(one) for one in coroutines]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -18,12 +18,14 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import numpy as np
+
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.codecs import Codec, Values
 from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import BlockFrame, BlockStatus
+from paramserver.wire.frames import STEP_MAX, BlockFrame, BlockStatus
 from paramserver.wire.lanes import VERSION as LANE
-from paramserver.wire.layout import Layout
+from paramserver.wire.layout import FLOAT, Layout
 from paramserver.worker.cluster.catalogue import Description, Shard
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
@@ -146,6 +148,11 @@ class Puller:
         at_once_max = max(1, PIECES_MAX // max(1, len(shards)))
         await all_of(self._group(shard, missing, order, at_once_max) for shard, missing in shards)
         return order.got
+
+    async def versions(self, blocks: Iterable[int] | None = None, consistency: Consistency = ANY) -> dict[int, int]:
+        """Return the current version of all blocks, or only `blocks`, without transferring weights."""
+        got = await self.pull(Want(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
+        return {block: one.version for block, one in got.items()}
 
     async def _group(self, shard: Shard, missing: list[int], order: _Order, at_once_max: int) -> None:
         size = max(1, min(PIECE_BLOCKS_MAX, PIECE_BYTES // self._layout.block_bytes(0)))

@@ -31,6 +31,7 @@ from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.consistency import ANY, Consistency
 from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, RankTaken
 from paramserver.worker.pull.destination import Target
+from paramserver.worker.pull.newest import NewestPuller
 from paramserver.worker.pull.puller import PulledBlock, Puller, Want
 from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.push.control import StepControl
@@ -126,6 +127,7 @@ class Engine:
             replicas=replicas,
             unknown=lambda: catalogue.check_exists(self.model),
         )
+        self._newest = NewestPuller(self._puller)
         self._flight: StepInFlight | None = None
         self._failure: ParameterServerError | None = None
         self._finishing: dict[asyncio.Task[None], None] = {}
@@ -480,21 +482,11 @@ class Engine:
     async def _pull_newest(
         self, tensors: Arrived, newer_than: int | None, blocks: Collection[int] | None
     ) -> Arrived | None:
-        """Blocks are at most one version apart: pull what there is, then wait for the blocks that are one behind."""
-        while True:
-            got = await self._puller.pull(Want(None, self._seen, newer_than=newer_than), tensors.flat, blocks)
-            if not any(one.fresh for one in got.values()):
-                return None
-            newest = max(got.values()).version
-            behind = [block for block, one in got.items() if one.version < newest]
-            self._seen = max(self._seen, min(got.values()).version)
-            try:
-                if behind:
-                    got |= await self._puller.pull(Want(newest), tensors.flat, behind)
-            except Gone:
-                continue  # training has moved on, and that version is no longer kept
-            self._seen = newest
-            return _mark(tensors, got)
+        got = await self._newest.pull(tensors.flat, self._seen, newer_than, blocks)
+        if got is None:
+            return None
+        self._seen = max(self._seen, max(got.values()).version)
+        return _mark(tensors, got)
 
     # --- the learning rate
 

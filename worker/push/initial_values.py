@@ -166,9 +166,11 @@ class Sender:
         part: int = 0,
         scalars: npt.NDArray[np.float64] | None = None,
         stored: Callable[[int], None] = lambda _: None,
+        blocks: range | None = None,
     ) -> None:
         """part, scalars: of a checkpoint, as of `GroupStep`. stored: called with the size in bytes of each block that
-        was stored."""
+        was stored. blocks: send only these."""
+        self._blocks = blocks
         self._catalogue = catalogue
         self._part = part
         self._scalars = scalars
@@ -209,7 +211,9 @@ class Sender:
 
     async def _group(self, network: Network, routes: Routes, values: Flat, layout: Layout, shard: Any) -> None:
         # Buffers have no optimizer state.
-        count = min(shard.count, layout.trained_blocks - shard.first) if self._part else shard.count
+        blocks = self._blocks or range(layout.trained_blocks if self._part else layout.blocks)
+        first = max(shard.first, blocks.start)
+        count = min(shard.first + shard.count, blocks.stop) - first
         if count <= 0:
             return
         ahead = self._pushers.get(shard.group)
@@ -217,7 +221,7 @@ class Sender:
         pusher.submit(
             GroupStep(
                 step=0,
-                first=shard.first,
+                first=first,
                 count=count,
                 layout=layout,
                 kind=PushKind.INITIAL,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from paramserver.consensus.simulation.errors import Violated
@@ -18,6 +19,7 @@ from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.reference import Training
+from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.spec import float32
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.load import Loader
@@ -52,9 +54,12 @@ CHANGES_AFTER = 3
 class SimulatedChanger:
     name = "changer"
 
-    def __init__(self, system: SystemLoad, *, keeping: bool = False, cutting: bool = False) -> None:
+    def __init__(
+        self, system: SystemLoad, *, keeping: bool = False, cutting: bool = False, stall_s: float | None = None
+    ) -> None:
         """`keeping`: it loads what it saved, too, and deletes the model now and then. `cutting`: it takes cuts of
-        everything."""
+        everything. `stall_s`: as of `Saver`."""
+        self._stall_s = stall_s
         self._keeping = keeping
         self._cutting = cutting
         self._file: tuple[Checkpoint, Training] | None = None
@@ -122,6 +127,15 @@ class SimulatedChanger:
         cluster = await Discovery(network, [address_of(node) for node in system.cluster.nodes]).run(routes)
         network = ClusterNetwork(network, cluster)
         catalogue = Catalogue(network, cluster, routes, self._session, self.name)
+        new_saver = partial(
+            Saver,
+            network=network,
+            cluster=cluster,
+            routes=routes,
+            catalogue=catalogue,
+            replicas=None,
+            stall_s=self._stall_s,
+        )
         model = await self._model(catalogue)
         while self.left != 0:
             await self._pause()
@@ -130,16 +144,14 @@ class SimulatedChanger:
                 model = await self._model(catalogue)
                 kind = self._random.choice((kind, *KEEPS))
             if self._cutting and self._random.randrange(2):
-                saver = Saver(network=network, cluster=cluster, routes=routes, catalogue=catalogue, replicas=None)
-                await self._cut(saver, catalogue)
+                await self._cut(new_saver(), catalogue)
             elif kind == LOAD and self._file is not None:
                 loader = Loader(network=network, cluster=cluster, routes=routes, catalogue=catalogue)
                 await self._load(loader, *self._file)
             elif kind == DELETE:
                 await self._delete(catalogue, model)
             elif kind < SAVE_PERCENT or kind == LOAD:
-                saver = Saver(network=network, cluster=cluster, routes=routes, catalogue=catalogue, replicas=None)
-                await self._save(saver, model)
+                await self._save(new_saver(), model)
             else:
                 await self._change(catalogue, model)
             if self.left:
@@ -243,9 +255,16 @@ class SimulatedChanger:
             raise Violated(f"{self.name} wanted version {wanted}, it got {saved.step}")
         if saved.weights.tobytes() != training.at(saved.step).tobytes():
             raise Violated(f"{self.name} saved other weights than version {saved.step}")
+        unfinished = saved.unfinished
+        updated = blocks_in(unfinished.blocks if unfinished is not None else ())
+        if updated:
+            system.cluster.counts["unfinished step saved"] += 1
         for block in range(training.layout.blocks):
             place = training.layout.block_slice(block)
-            arrays, numbers = training.state_at(saved.step, block)
+            arrays, numbers = training.state_at(saved.step + (block in updated), block)
+            if unfinished is not None and block in updated:
+                if unfinished.weights[place].tobytes() != training.at(saved.step + 1)[place].tobytes():
+                    raise Violated(f"{self.name} saved other weights of block {block} than step {saved.step} gave it")
             right = [array.tobytes() for array in arrays] == [slot[place].tobytes() for slot in saved.slots]
             if not right or tuple(saved.scalars[block]) != numbers:
                 raise Violated(f"{self.name} saved another state of block {block} than version {saved.step} has")
@@ -274,6 +293,8 @@ class SimulatedChanger:
             return
         system.cluster.trace.add(self.name, f"loaded version {saved.step}, generation {model.generation}")
         system.cluster.counts["model loaded"] += 1
+        if saved.unfinished is not None:
+            system.cluster.counts["unfinished step loaded"] += 1
         if not model.open or system.course(model.model).first != saved.step:
             raise Violated(f"{self.name} loaded version {saved.step}, and was told of {model}")
 

@@ -73,11 +73,13 @@ class SystemLoad:
         keeping: bool = False,
         cutting: bool = False,
         mode: Mode = Mode.FIXED,
+        stall_s: float | None = None,
     ) -> None:
         """`reshaped`: an operator moves replicas meanwhile; `changing`: somebody changes the learning rate;
         `keeping`: and loads what was saved, and deletes the model; `cutting`: and takes cuts of everything. In
         another `mode` workers come and go, and the others go on. With none of all that a client of another
-        cluster asks for models."""
+        cluster asks for models. `stall_s`: after this long without progress, a save takes the last complete step."""
+        self._stall_s = stall_s
         source = stream(seed, "training")
         spec = draw_spec(source)
         elastic = mode is not Mode.FIXED
@@ -148,7 +150,9 @@ class SystemLoad:
             self._operator = SimulatedOperator(self, list(cluster.nodes), [spec.group for spec in cluster.groups])
             self._operator.start()
         if self._changing:
-            self._changer = SimulatedChanger(self, keeping=self.comes_and_goes, cutting=self._cutting)
+            self._changer = SimulatedChanger(
+                self, keeping=self.comes_and_goes, cutting=self._cutting, stall_s=self._stall_s
+            )
             cluster.scheduler.after(100 * MS, self._changer.start)
         if self._visited:
             self._outsider = SimulatedOutsider(self, list(cluster.nodes), self.training.spec)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
+from paramserver.server.known_answers import UNFINISHED
 from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
 from paramserver.server.shard.open_sum import Complete
@@ -20,8 +21,9 @@ from paramserver.server.shard.streams import InitialStream, StreamState
 from paramserver.wire.checksum import crc32c
 from paramserver.wire.codecs import check_size, decode
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
-from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.wire.layout import FLOAT
+from paramserver.wire.listing import listed
 
 if TYPE_CHECKING:
     from paramserver.server.shard.leader import ShardLeader
@@ -85,6 +87,14 @@ class Initialization:
             slots = self._shard.slots
             expected = f"0 to {slots}, with the optimizer's numbers beside part 0" if info.create.loaded else "0"
             raise invalid("part", expected, problem)
+        if frame.part == NEXT_WEIGHTS_PART and (lacking := self._leader.lacking(UNFINISHED)):
+            nodes = listed((f"node {node}" for node in lacking), ", ")
+            raise Refusal(
+                Reason.CONFLICT,
+                f"the checkpoint contains an unfinished step, which {nodes} may be unable to load: it runs an older "
+                "version, or has not been reachable since this server started",
+                hint=f"start {nodes} with the version of this server",
+            )
         check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
 
     def _encoded(self, frame: PushFrame, made: Complete | Refusal, size: int) -> None:

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from paramserver.consensus.core.interface import GroupId, Payload, ReplicaId
+from paramserver.consensus.core.interface import GroupId, NodeId, Payload, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, WorkerThreads
 from paramserver.server.shard.aggregation import SUM_THREAD, GradientAggregator, view_changed
@@ -46,6 +46,7 @@ class ShardLeader:
     handle: the group's, once it was added to the runtime. threads: where sums and the state machine run. sum_window: of
     the node, shared by its groups. address_of: where a replica serves, "" when unknown. on_alarm: called with one line.
     on_leading: called with the term once this replica may serve. spectator: told of steps.
+    lacking: returns the nodes that do not have a feature.
     """
 
     def __init__(
@@ -61,7 +62,9 @@ class ShardLeader:
         on_leading: Callable[[int], None] = lambda _: None,
         sum_window: SumWindow | None = None,
         spectator: Spectator | None = None,
+        lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
     ) -> None:
+        self.lacking = lacking
         self.group: GroupId = machine.group
         self.effects = Effects()
         self.counters: Counter[str] = Counter()

@@ -41,7 +41,7 @@ from paramserver.server.shard.results import Answer, Duplicate, Rejected, Reject
 from paramserver.server.shard.state import Shard, new_shard
 from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Hold, Pin, RateFrom
 from paramserver.wire.errors import Refusal
-from paramserver.wire.frames import PushKind
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
 from paramserver.wire.plan import decode_plan
 from paramserver.wire.spec import Mode, ModelSpec
 
@@ -243,6 +243,11 @@ class ShardMachine:
             )
         if not command.part:
             found.initialise(index, values, command.epoch, command.scalars)
+        elif command.part == NEXT_WEIGHTS_PART:
+            if not found.advance(index, values, command.epoch):
+                message = "the weights of an unfinished step come after all other parts of the block"
+                reason = RejectReason.NOT_COMPLETE
+                return Rejected(reason=reason, message=message, model=command.model, block=command.block)
         elif not found.fill(index, command.part, values, command.epoch):
             message = "the block's weights come before what its optimizer holds"
             return Rejected(reason=RejectReason.NOT_COMPLETE, message=message, model=command.model, block=command.block)

@@ -23,7 +23,7 @@ from paramserver.server.shard.step_state import NO_STEPS, Pin, RateFrom, Steps
 from paramserver.wire.block_runs import Runs, runs_of
 from paramserver.wire.checksum import block_digest, crc32c
 from paramserver.wire.codecs import Codec
-from paramserver.wire.frames import NO_NORM
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, NO_NORM
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.optimizers import groups
 from paramserver.wire.optimizers.interface import Update
@@ -175,7 +175,8 @@ class Shard:
         self.published: list[Published] = [Published(info.first_version) for _ in range(info.create.blocks)]
         self.private: list[Private] = [Private() for _ in range(info.create.blocks)]
         self.kept: list[Kept | None] = [None] * info.create.blocks
-        """For each block the pinned version, once the block has reached it. Any thread may read it."""
+        """For each block the pinned version once the block has reached it, and until then the version before, in case
+        that step is never finished. Any thread may read it."""
         self._borrowed: list[BorrowedBlock] | None = None
         """What the snapshot being written has borrowed, for each block. Used on the apply thread only."""
         self.wanted: frozenset[Codec] = frozenset()
@@ -223,7 +224,8 @@ class Shard:
         if loaded is not wanted:
             return "they are of a checkpoint" if loaded else "its values come from a checkpoint"
         numbers = len(groups.first_scalars(self.info.layout, block)) if wanted and part == 0 else 0
-        if part > (self.slots_of(block - self.info.create.first_block) if wanted else 0) or len(scalars) != numbers:
+        parts = (*range(1 + self.slots_of(block - self.info.create.first_block)), NEXT_WEIGHTS_PART) if wanted else (0,)
+        if part not in parts or len(scalars) != numbers:
             return f"part {part} with {len(scalars)} numbers"
         if scalars and self.info.create.spec.param_groups and not groups.are_valid(scalars):
             return "numbers that are not a norm and counts of updates"
@@ -247,9 +249,26 @@ class Shard:
         self.private[index] = replace(private, slots=slots, parts=private.parts | 1 << part)
         return True
 
+    def advance(self, index: int, values: Flat, epoch: int) -> bool:
+        """Store the weights that an unfinished step gave the block, as its next version. False unless all other parts
+        have arrived under that epoch."""
+        if not self.whole(index, epoch):
+            return False
+        before = self.published[index]
+        if before.version == self.info.first_version:
+            weights = values.astype(FLOAT)
+            weights.flags.writeable = False
+            crc = crc32c(weights.data.cast("B"))
+            self.published[index] = Published(
+                before.version + 1, weights, crc, before.weights, before.crc, norm=before.norm
+            )
+        return True
+
     def initialise(self, index: int, values: Flat, epoch: int, scalars: tuple[float, ...] = ()) -> None:
         """Make the first version of a block from a copy of `values`. Other parts that came under the same epoch
         stay."""
+        if self.published[index].version > self.info.first_version and self.private[index].initial_epoch == epoch:
+            return  # a late repetition must not undo `advance`
         weights = values.astype(FLOAT)
         weights.flags.writeable = False
         before = self.private[index]
@@ -281,9 +300,10 @@ class Shard:
         self.info = replace(self.info, steps=steps)
 
     def _pinned(self, index: int, pin: Pin | None) -> Kept | None:
-        """The block, if it is at the pinned version now. It is kept by reference; the next update writes elsewhere."""
+        """The block, if it is at the pinned version or the one before. It is kept by reference; the next update writes
+        elsewhere."""
         block, private = self.published[index], self.private[index]
-        if pin is None or block.version != pin.step or block.weights is None:
+        if pin is None or block.version not in (pin.step - 1, pin.step) or block.weights is None:
             return None
         return Kept(block.version, block.weights, block.crc, private.slots, private.scalars)
 
@@ -351,7 +371,7 @@ class Shard:
             for codec in self.wanted:
                 now.encodings.make(codec)
         self.published[index] = now
-        if self.info.steps.pin is not None and version == self.info.steps.pin.step:
+        if self.info.steps.pin is not None and version <= self.info.steps.pin.step:
             self.kept[index] = self._pinned(index, self.info.steps.pin)
         return now
 

@@ -30,7 +30,7 @@ from paramserver.server.shard.reads import BlockRead, Waiter
 from paramserver.server.shard.results import Answer, Rejected, RejectReason, Stored
 from paramserver.wire.checksum import crc32c
 from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import BlockStatus, PushFrame, PushKind, decode_push, encode_push
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockStatus, PushFrame, PushKind, decode_push, encode_push
 from paramserver.wire.optimizers import OptimizerSpec, adam, momentum, sgd
 from tests.unit.shard.kit import (
     EPOCH,
@@ -154,6 +154,42 @@ def test_weights_that_come_again_leave_what_came_beside_them() -> None:
     machine = machine_with([load_command(spec, STEPS), *sent, sent[0], *opening(spec)])
     assert machine.shards[MODEL].info.is_open
     assert machine.shards[MODEL].private[0].slots[0].tobytes() == source.shards[MODEL].private[0].slots[0].tobytes()
+
+
+def test_an_unfinished_step_is_loaded_as_it_was_whatever_is_repeated() -> None:
+    source = trained(adam(0.5))
+    shard = source.shards[MODEL]
+    spec = shard.info.create.spec
+    applied(source, update_command(spec, 0, STEPS))
+    sent = parts(source)
+    last = replace(sent[0], part=NEXT_WEIGHTS_PART, scalars=())
+    sent[0] = replace(sent[0], values=shard.published[0].previous)
+    machine = machine_with([load_command(spec, STEPS), sent[0]])
+    assert applied(machine, last).reason is RejectReason.NOT_COMPLETE
+    for command in (*sent, last, sent[0], last, *opening(spec)):
+        assert not isinstance(applied(machine, command), Rejected)
+        machine = restored(machine)
+    for step in (None, STEPS, STEPS + 1):
+        for one in (source, machine) if step else ():
+            step_of_all(one, step)
+        left, right = (
+            [(block.digests[-1], block.at(block.version - 1)[1]) for block in one.shards[MODEL].published[: step or 1]]
+            for one in (source, machine)
+        )
+        assert left == right
+
+
+def test_an_unfinished_step_is_rejected_until_every_node_can_load_it() -> None:
+    spec = model_spec(optimizer=sgd(0.5))
+    node = Node(Log())
+    applied(node.machine, load_command(spec, STEPS))
+    node.leader.leading(1)
+    node.leader.lacking = lambda _: (3,)
+    replies = Replies()
+    stream = node.leader.open_initialization(replace(hello(0), initialization_epoch=EPOCH), replies)
+    stream.offer(PushFrame(block=0, step=0, kind=PushKind.INITIAL, part=NEXT_WEIGHTS_PART), lambda: None)
+    assert replies.refusal.reason is Reason.CONFLICT
+    assert "node 3" in replies.refusal.message
 
 
 def test_parts_that_do_not_fit_are_refused() -> None:

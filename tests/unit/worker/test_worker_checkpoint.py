@@ -112,7 +112,9 @@ def changed(said: dict[str, Any], *where: Any) -> dict[str, Any]:
     ("change", "message"),
     [
         (("kind", "something else"), "no checkpoint of paramserver"),
-        (("version", 3), "version 3, this program reads 1 and 2"),
+        (("version", 4), "version 4, this program reads 1 to 3"),
+        (("unfinished", [[0, 1 << 40]]), "invalid blocks of an unfinished step"),
+        (("unfinished", [[0, 1]]), "'unfinished/0' is missing"),
         (("step", -1), "steps or digests that cannot be"),
         (("step", 2.5), "steps or digests that cannot be"),
         (("learning_rates", [[3, -1.0]]), "learning rate"),

@@ -1,0 +1,77 @@
+"""A model that was abandoned in the middle of a step is saved and backed up at its last complete step, and continues
+bit-identically wherever it is loaded (R4 pinned-step)."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.lab.cluster import Cluster
+from paramserver.worker.checkpoint import files
+from tests.process.small import SMALL
+
+NAMES, SIZE, COMPLETE = ("a", "b", "c", "d"), 1024, 2
+KINDS = {"plain": {}, "grouped": {"param_groups": [{"params": ["b"], "weight_decay": 0.1}]}}
+COMPAT = Path(__file__).parents[1] / "compat" / "checkpoint-3.npz"
+
+
+def values(step: int) -> dict[str, np.ndarray]:
+    return {name: (np.arange(SIZE, dtype=np.float32) % (3 + step + at) - 1) / 4 for at, name in enumerate(NAMES)}
+
+
+def train(model: paramserver.Model, until: int) -> str:
+    while model.step < until:
+        model.push_pull(values(model.step)).result()
+    return model.pull().digest()
+
+
+def create(client: paramserver.Client, name: str, kind: str) -> paramserver.Model:
+    options = {"optimizer": paramserver.adam(0.1), "initial": values(9), "block_bytes": 4 * SIZE, **KINDS[kind]}
+    return client.model(name, values(9), ranks=1, rank=0, **options)
+
+
+def abandon(client: paramserver.Client, kind: str) -> None:
+    """Apply the next step to three of the four blocks."""
+    with create(client, kind, kind) as model:
+        train(model, COMPLETE)
+        step = model.begin()
+        for name in NAMES[:3]:
+            step.put(name, values(COMPLETE)[name])
+        client.model(kind).pull(NAMES[:3], min_version=COMPLETE + 1)
+
+
+@pytest.mark.timeout(240)
+def test_an_abandoned_model_is_saved_backed_up_and_resumed(tmp_path: Path) -> None:
+    backup = str(tmp_path / "backup")
+    with Cluster(3, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
+        expected = {}
+        for kind in KINDS:
+            with create(client, f"{kind}-reference", kind) as model:
+                expected[kind] = train(model, COMPLETE), train(model, COMPLETE + 3)
+            abandon(client, kind)
+        made = cluster.command("backup", "create", backup, timeout_s=100)
+        assert made.returncode == 0, made.stderr
+        assert f"plain: version {COMPLETE} (the last complete step" in made.stdout + made.stderr
+
+        saved = client.save("plain", tmp_path / "plain.npz", step=COMPLETE)
+        assert saved.step == COMPLETE
+        with np.load(saved.path) as arrays:
+            reader = client.model("plain")
+            complete = reader.pull()
+            assert reader.pull(if_newer_than=COMPLETE) is client.model("plain").pull(if_newer_than=COMPLETE) is None
+            assert complete.digest() == expected["plain"][0]
+            assert all(np.array_equal(arrays[name], complete[name]) for name in NAMES)
+        assert files.read(Path(saved.path)).unfinished.blocks == ((0, 3),)
+        for name, path in (("copy", saved.path), ("stored", COMPAT)):
+            assert client.load(path, name=name).step == COMPLETE
+            with client.model(name, rank=0) as model:
+                assert (train(model, COMPLETE), train(model, COMPLETE + 3)) == expected["plain"]
+
+    with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
+        for _ in range(2):  # the second time it finds that everything is there
+            restored = cluster.command("backup", "restore", backup, timeout_s=100)
+            assert restored.returncode == 0, restored.stderr
+        for kind in KINDS:
+            with client.model(kind, rank=0) as model:
+                assert (train(model, COMPLETE), train(model, COMPLETE + 3)) == expected[kind]

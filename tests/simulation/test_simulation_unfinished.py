@@ -1,0 +1,72 @@
+"""Saves and cuts while all workers are dead in the middle of a step, on simulated clusters (R4 pinned-step).
+
+Each save is compared with a reference run, block by block, and so is the run that continues from it after a load.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from paramserver.consensus.simulation.profile import Profile
+from paramserver.consensus.simulation.schedule import MS
+from paramserver.lab.simulation import changer
+from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
+
+
+class Abandoning(SystemLoad):
+    """One group holds back the contributions to a step, which are then lost with all workers."""
+
+    def begin(self, cluster):
+        self._deaths = []
+        super().begin(cluster)
+        cluster.scheduler.after(1000 * MS, self._abandon)
+        self._changer.left = 1 << 30  # it is not killed at random, and asks for no future step
+
+    def heal(self):
+        super().heal()
+        self._changer.left = min(self._changer.left, 1)
+
+    def _abandon(self) -> None:
+        after = self.cluster.scheduler.after
+        leader = self._servers[self.cluster.leader_of(1)].shards[1]
+        leader.handing_over(99)
+        self._changer.life += 1  # it learns the groups' leaders only when it starts
+        after(MS, self._changer.start)
+        for worker in self._workers:
+            after(100 * MS, lambda worker=worker: self.kill(worker, 1500))
+        after(200 * MS, lambda: (leader._end_all(leader.not_leader()), leader.handing_over(0)))
+
+
+@pytest.fixture(autouse=True)
+def busy_changer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changer, "PAUSE_MS", (20, 200))
+    monkeypatch.setattr(changer, "SAVE_PERCENT", 100)
+
+
+def run(seed: int, **kind: bool) -> dict[str, int]:
+    case = replace(draw_system_case(seed, nodes=3), plan=(), profile=Profile())
+    case = replace(case, options=replace(case.options, load_ms=2500))
+    report = run_load(case, Abandoning(seed=seed, load_ms=case.options.load_ms, stall_s=0.05, **kind))
+    report.raise_if_failed()
+    return dict(report.counts)
+
+
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize("seed", [1])
+def test_an_unfinished_step_is_saved_and_loaded(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    check = changer.SimulatedChanger._check
+
+    def keep_only_unfinished(self, saver, saved, wanted) -> None:
+        check(self, saver, saved, wanted)
+        if saved.unfinished is None:
+            self._file = None
+
+    monkeypatch.setattr(changer.SimulatedChanger, "_check", keep_only_unfinished)
+    monkeypatch.setattr(changer, "KEEPS", (changer.LOAD,) * 5)
+    assert run(seed, keeping=True).get("unfinished step loaded")
+
+
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize("seed", [3])
+def test_a_cut_does_not_wait_for_an_unfinished_step(seed: int) -> None:
+    assert run(seed, cutting=True).get("unfinished step saved")

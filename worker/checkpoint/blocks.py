@@ -1,0 +1,83 @@
+"""Reads the blocks of a pinned model into the arrays of a checkpoint (R4 pinned-step).
+
+A job that ends in the middle of a step leaves some blocks at the pinned version and the others one version earlier (S6
+two-versions). The servers keep the earlier weights of the updated blocks, but not their earlier optimizer state. Such a
+model is therefore read as it is: the weights of the last complete step, and the updates that were already applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.wire.block_runs import runs_of
+from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.wire.records import Record
+from paramserver.worker.checkpoint.contents import Unfinished, initial_scalars
+from paramserver.worker.cluster.rank_values import RankValues
+from paramserver.worker.consistency import LINEARIZABLE
+from paramserver.worker.pull.puller import Puller, Want
+
+
+@dataclass(frozen=True, slots=True)
+class Blocks:
+    """The arrays of a `Checkpoint`, and the tracked state that belongs to them."""
+
+    step: int
+    weights: Flat
+    slots: tuple[Flat, ...]
+    scalars: npt.NDArray[np.float64]
+    records: tuple[Record, ...]
+    unfinished: Unfinished | None
+
+
+class BlockReader:
+    """Reads one model. `puller(arrived)` returns a puller that reports the size of each block to `arrived`."""
+
+    def __init__(
+        self,
+        layout: Layout,
+        puller: Callable[[Callable[[int], None]], Puller],
+        values: RankValues,
+        *,
+        weights_only: bool,
+    ) -> None:
+        self._layout = layout
+        self._puller = puller
+        self._values = values
+        self._weights_only = weights_only
+        self._slots = 0 if weights_only else len(layout.spec.optimizer.slots)
+        self.total_bytes = FLOAT.itemsize * (layout.elements + self._slots * layout.trained_elements)
+
+    async def versions(self) -> list[int]:
+        """Return the current version of each block, without transferring weights."""
+        found = await self._puller(lambda _: None).versions(consistency=LINEARIZABLE)
+        return [found[block] for block in range(self._layout.blocks)]
+
+    async def read(self, step: int, arrived: Callable[[int], None], updated: Collection[int] = ()) -> Blocks:
+        """Read version `step`, waiting for it if necessary. `updated`: the blocks that are one version further."""
+        layout, puller = self._layout, self._puller(arrived)
+        weights, *slots = (np.zeros(layout.elements, FLOAT) for _ in range(1 + self._slots))
+        scalars, tracked = initial_scalars(layout), False
+
+        async def pinned(version: int, blocks: Collection[int], into: Flat) -> None:
+            nonlocal tracked
+            for part, array in enumerate((into, *slots)):
+                want = Want(version=version, part=part, pinned=True, numbers=min(1, scalars.shape[1]))
+                wanted = [block for block in blocks if not part or block < layout.trained_blocks]
+                for block, one in (await puller.pull(want, array, wanted)).items():
+                    scalars[block, : len(one.scalars)] = one.scalars
+                    tracked |= one.records
+
+        await pinned(step, set(range(layout.blocks)).difference(updated), weights)
+        unfinished = None
+        if updated:
+            await puller.pull(Want(version=step), weights, updated)
+        if updated and not self._weights_only:
+            unfinished = Unfinished(runs_of(updated), np.zeros(layout.elements, FLOAT))
+            await pinned(step + 1, updated, unfinished.weights)
+        records = await self._values.all(step) if tracked and not self._weights_only else ()
+        return Blocks(step, weights, tuple(slots), scalars, records, unfinished)

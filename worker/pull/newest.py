@@ -1,0 +1,64 @@
+"""Pulls the newest version that all blocks of a model have, for a reader without a rank (S6 two-versions)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from paramserver.wire.codecs import Values
+from paramserver.worker.concurrency.tasks import first_of
+from paramserver.worker.errors import Gone
+from paramserver.worker.pull.destination import HeldBlocks
+from paramserver.worker.pull.puller import PulledBlock, Puller, Want
+
+STALL_S = 2.0
+"""If the rest of a step makes no progress for this long, the reader gets the last complete step."""
+
+
+class NewestPuller:
+    """For one model handle."""
+
+    def __init__(self, puller: Puller) -> None:
+        self._puller = puller
+        self._unfinished = 0
+        """The version whose step was last found stalled; 0 once it is complete."""
+
+    async def pull(
+        self, target: Values | HeldBlocks, least: int, newer_than: int | None, blocks: Collection[int] | None
+    ) -> dict[int, PulledBlock] | None:
+        """Fill `target` with one version, at least `least`. Return None if there is none above `newer_than`."""
+        if self._unfinished and newer_than is not None:
+            # A reader that polls must not fetch the updated blocks of an abandoned step each time.
+            if min((await self._puller.versions(blocks)).values()) <= newer_than:
+                return None
+        while True:
+            got = await self._puller.pull(Want(None, least, newer_than=newer_than), target, blocks)
+            if not any(one.fresh for one in got.values()):
+                return None
+            newest = max(got.values()).version
+            behind = {block: one.version for block, one in got.items() if one.version < newest}
+            least = max(least, min(got.values()).version)
+            try:
+                if not behind:
+                    rest: dict[int, PulledBlock] | None = {}
+                else:
+                    rest = await first_of(
+                        self._puller.pull(Want(newest), target, behind), self._until_stalled(behind, newest)
+                    )
+                self._unfinished = newest if rest is None else 0
+                if rest is not None:
+                    return got | rest
+                if newer_than is not None and newest - 1 <= newer_than:
+                    return None
+                return await self._puller.pull(Want(newest - 1), target, blocks)
+            except Gone:
+                continue  # training has moved on, and that version is no longer kept
+
+    async def _until_stalled(self, behind: dict[int, int], newest: int) -> None:
+        """Return when some of these blocks stay below `newest` and none of them advances."""
+        known = newest == self._unfinished
+        while True:
+            await asyncio.sleep(0 if known else STALL_S)
+            before, behind, known = behind, await self._puller.versions(behind), False
+            if behind == before and min(behind.values()) < newest:
+                return
