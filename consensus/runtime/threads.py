@@ -217,8 +217,10 @@ class ThreadLogWriter:
             if self._sync_at_s is not None:
                 self._take_in(max(0.0, self._sync_at_s - time.monotonic()), wait=True)
                 continue
-            timeout_s = self._full_retry_s if self._turned_away else None if quiet else self._idle_s
-            if not self._take_in(timeout_s, wait=True) and not quiet:
+            # A write of the log's own may have found no space. Only `idle` finishes it if no append comes.
+            full = self._wal.full
+            timeout_s = self._full_retry_s if self._turned_away or (quiet and full) else None if quiet else self._idle_s
+            if not self._take_in(timeout_s, wait=True) and (full or not quiet):
                 quiet = True
                 self._wal.idle()
                 if self._wal.unprepared or self._wal.full:  # Look for space although nothing is to be written.

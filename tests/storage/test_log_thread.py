@@ -50,3 +50,24 @@ def test_an_append_after_a_pause_does_not_wait_for_a_file_that_is_made_ready() -
         disk.gate.set()
         assert writer.close()
     assert indexes(reopen(disk), 1) == span(1, 81)
+
+
+def test_a_full_disk_clears_without_an_append() -> None:
+    """The empty batch that an idle log writes finds no space. Leaders reject commands then, so no append follows."""
+    disk = MemoryFileSystem()
+    wal, _ = open_log(disk)
+    disk.faults.copy_on_write, disk.faults.capacity_bytes = True, 0
+    blocked, cleared, cover = threading.Event(), threading.Event(), wal.idle
+
+    def idle() -> None:
+        cover()
+        (blocked if wal._blocked else cleared).set()
+
+    wal.idle = idle  # type: ignore[method-assign]
+    writer = ThreadLogWriter(wal, lambda report: report(), idle_ms=1, full_retry_ms=5)
+    try:
+        assert blocked.wait(30)
+        disk.faults.capacity_bytes = 1 << 40
+        assert cleared.wait(30)
+    finally:
+        assert writer.close()
