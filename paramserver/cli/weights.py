@@ -27,27 +27,29 @@ if TYPE_CHECKING:
 SOME = "--servers 127.0.0.1:7101"
 VERSIONS = flags.integer(0, 2**62 - 1)
 NAME = Flag(
-    "NAME", "of what is published, or of a model that is trained", flags.name_value, metavar="NAME", required=True
+    "NAME", "the name of published weights or of a trained model", flags.name_value, metavar="NAME", required=True
 )
 FILE = Flag("FILE", "a Hugging Face directory, the index of a sharded checkpoint, or a .safetensors, .npz, .pt, .pth, "
             ".bin or .ckpt file", flags.path, metavar="FILE", required=True)  # fmt: skip
 KEY = Flag("--key", "the entry of a PyTorch file that holds the state dict, such as ema (default: detected)",
            flags.text_value, metavar="KEY")  # fmt: skip
-AS = Flag(
-    "--name", "to publish under (default: that of the file, without its ending)", flags.name_value, metavar="NAME"
-)
-VERSION = Flag("--version", "above the newest (default: one above it)", VERSIONS, metavar="VERSION")
-DTYPE = Flag("--dtype", "round floats to fp32, bf16 or fp16 (default: as they are)",
+AS = Flag("--name", "the name to publish under (default: the directory or file name)", flags.name_value, metavar="NAME")
+VERSION = Flag("--version", "the version number (default: the newest version plus 1)", VERSIONS, metavar="VERSION")
+DTYPE = Flag("--dtype", "round floats to fp32, bf16 or fp16 (default: keep their types)",
              flags.choice("fp32", "bf16", "fp16"), metavar="DTYPE")  # fmt: skip
-FOLDER = Flag("DIR", "it gets a folder for each version, and `latest`, a link to the newest", flags.path, metavar="DIR",
+FOLDER = Flag("DIR", "receives a subdirectory per version, and the link `latest`", flags.path, metavar="DIR",
               required=True)  # fmt: skip
-KEEP = Flag("--keep", "versions in the folder, the newest among them", flags.integer(1, 1000), 2, "VERSIONS")
-BESIDE = Flag("--beside", "a folder whose files are laid beside the weights of each version, such as a model's "
-              "configuration and tokenizer", flags.path, metavar="FOLDER")  # fmt: skip
-COUNT = Flag("--count", "end after so many versions (default: go on)", flags.integer(1, 2**31), metavar="VERSIONS")
-TO = Flag("--to", "the version, which must still be kept", VERSIONS, metavar="VERSION", required=True)
-TIMEOUT = Flag("--timeout", "seconds to wait for it", flags.number(0.1, 86_400), 600.0, "SECONDS")
-ANSWERS = Flag("--timeout", "seconds to wait for the servers", flags.number(0.1, 600), 10.0, "SECONDS")
+KEEP = Flag("--keep", "how many versions to keep in DIR", flags.integer(1, 1000), 2, "VERSIONS")
+BESIDE = Flag("--beside", "copy the files of this directory, such as config.json and the tokenizer, into each "
+              "version; weights files are skipped", flags.path, metavar="DIRECTORY")  # fmt: skip
+COUNT = Flag(
+    "--count", "exit after this many versions (default: no limit)", flags.integer(1, 2**31), metavar="VERSIONS"
+)
+TO = Flag(
+    "--to", "the version to return to; the servers must still keep it", VERSIONS, metavar="VERSION", required=True
+)
+TIMEOUT = Flag("--timeout", "how long to wait for the upload", flags.number(0.1, 86_400), 600.0, "SECONDS")
+ANSWERS = Flag("--timeout", "how long to wait for the servers", flags.number(0.1, 600), 10.0, "SECONDS")
 
 
 def _list(values: flags.Values) -> int:
@@ -98,7 +100,7 @@ def _publish(values: flags.Values) -> int:
     try:
         name = values["name"] or flags.name_value(default_name(path))
     except ValueError as error:
-        raise UsageProblems([f"the name of {path}: {error}"], "--name gives another one") from None
+        raise UsageProblems([f"cannot derive a name from {path}: {error}"], "choose a name with --name") from None
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
         with Publisher(client, name, dtype=values["dtype"], timeout=values["timeout"]) as publisher:
             version = values["version"]
@@ -164,35 +166,36 @@ def _say(values: flags.Values, name: str, one: Any) -> None:
 
 
 LIST = Verb(
-    "List what is published, and the versions that are kept.",
+    "List published weights and the versions that the servers keep.",
     f"example:\n  paramserver weights list {SOME}\n",
     LOOKING,
     "weights list",
     _list,
 )
 PUBLISH = Verb(
-    "Publish a file's tensors as the newest version of a name. Readers see all of it, or the version before.",
-    f"example:\n  paramserver weights publish policy.safetensors {SOME}\n",
+    "Publish a checkpoint atomically as the newest version of a name.",
+    f"examples:\n  paramserver weights publish policy.safetensors {SOME}\n"
+    f"  paramserver weights publish checkpoint-500/ --name policy {SOME}\n",
     (FILE, SERVERS, AS, VERSION, DTYPE, KEY, TIMEOUT, JSON),
     "weights publish",
     _publish,
 )
 FOLLOW = Verb(
-    "Say each new version when it is published.",
+    "Print each new version as it is published.",
     f"example:\n  paramserver weights follow policy {SOME}\n",
     (NAME, SERVERS, COUNT, ANSWERS, JSON),
     "weights follow",
     _follow,
 )
 MIRROR = Verb(
-    "Keep the newest version in a folder, for programs that read files: DIR/latest/model.safetensors is always whole.",
+    "Keep the newest version in a directory. DIR/latest/model.safetensors is always a complete version.",
     f"example:\n  paramserver weights mirror policy /srv/policy {SOME}\n",
     (NAME, FOLDER, SERVERS, KEEP, BESIDE, COUNT, ANSWERS, JSON),
     "weights mirror",
     _mirror,
 )
 ROLLBACK = Verb(
-    "Make an earlier version the newest again. Readers are told by a higher epoch; later versions go.",
+    "Make an earlier version the newest one and delete later versions. Readers see a higher epoch.",
     f"example:\n  paramserver weights rollback policy --to 120 {SOME}\n",
     (NAME, SERVERS, TO, ANSWERS, JSON),
     "weights rollback",

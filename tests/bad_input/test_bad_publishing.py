@@ -43,11 +43,11 @@ def publisher(client: paramserver.Client) -> Iterator[paramserver.Publisher]:
     ("weights", "version", "error", "said"),
     [
         (FIRST, 9, errors.FailedPrecondition, "version 9 of 'policy' is below the newest, 10; .*rollback"),
-        ({**FIRST, "b": np.ones(3)}, 10, errors.FailedPrecondition, "version 10 of 'policy' is published with other"),
-        ({**FIRST, "b": np.array([1, np.nan, 2])}, 11, errors.NonFinite, "tensor 'b' element 1 is no finite number"),
-        ({**FIRST, "w": np.full(3, np.inf)}, 11, errors.NonFinite, "tensor 'w' element 0 is no finite number"),
+        ({**FIRST, "b": np.ones(3)}, 10, errors.FailedPrecondition, "version 10 of 'policy' is already published with"),
+        ({**FIRST, "b": np.array([1, np.nan, 2])}, 11, errors.NonFinite, "tensor 'b' element 1 is NaN or infinite"),
+        ({**FIRST, "w": np.full(3, np.inf)}, 11, errors.NonFinite, "tensor 'w' element 0 is NaN or infinite"),
         ({**FIRST, "s": np.array(["text"])}, 11, errors.InvalidArgument, "tensor 's'"),
-        ({"paramserver.parts": np.ones(1)}, 11, errors.InvalidArgument, "keep that name for themselves"),
+        ({"paramserver.parts": np.ones(1)}, 11, errors.InvalidArgument, "is reserved"),
         ([1, 2], 11, errors.InvalidArgument, "expected a mapping of tensor names to arrays"),
         ({}, 11, errors.InvalidArgument, "0 tensors"),
         (FIRST, -1, errors.InvalidArgument, "version"),
@@ -65,9 +65,9 @@ def test_a_version_that_is_refused(
 @pytest.mark.parametrize(
     ("tensors", "said"),
     [
-        ({"w": np.array([1, np.nan])}, "tensor 'w' element 1 is no finite number"),
+        ({"w": np.array([1, np.nan])}, "tensor 'w' element 1 is NaN or infinite"),
         ({"w": np.array([1j])}, "tensor 'w': complex128"),
-        ({"paramserver.parts": np.ones(1)}, "keep that name for themselves"),
+        ({"paramserver.parts": np.ones(1)}, "is reserved"),
         ({}, "0 tensors"),
     ],
     ids=["nan", "type", "name", "empty"],
@@ -124,7 +124,7 @@ def test_other_tensors_than_last_time_are_a_new_epoch(
         ({"keep_bytes": -1}, "keep_bytes"),
         ({"non_finite": "allow"}, "non_finite 'allow'"),
         ({"part": 1}, "part 1"),
-        ({"part": (2, 2)}, r"part \(2, 2\); expected \(number from 0, how many parts\)"),
+        ({"part": (2, 2)}, r"part \(2, 2\); expected \(index, count\)"),
     ],
 )
 def test_options_that_are_none(client: paramserver.Client, options: dict[str, Any], said: str) -> None:
@@ -135,12 +135,12 @@ def test_options_that_are_none(client: paramserver.Client, options: dict[str, An
 def test_two_trainers(client: paramserver.Client, publisher: paramserver.Publisher) -> None:
     with (
         paramserver.connect(client.nodes[1], name="second") as other,
-        pytest.raises(errors.RankTaken, match=r"'policy' is published by .*it has to close, or its lease to end, in"),
+        pytest.raises(errors.RankTaken, match=r"'policy' is published by .*its lease expires in"),
     ):
         paramserver.Publisher(other, "policy")
     with pytest.raises(errors.Gone, match="version 7 of 'policy' is not kept; there are: 10"):
         publisher.rollback(to=7)
-    with pytest.raises(errors.Gone, match="version 7 of 'policy' is not kept; there are: 10"):
+    with pytest.raises(errors.Gone, match="version 7 of 'policy' is not kept; available versions: 10"):
         paramserver.Subscriber(client, "policy").pull(version=7)
 
 
@@ -245,10 +245,10 @@ def test_a_file_that_was_saved_of_a_published_name_replaces_no_versions(
 def test_the_names_of_versions_are_explained(client: paramserver.Client) -> None:
     trained(client, "named@1")
     with paramserver.Publisher(client, "named") as publisher:
-        with pytest.raises(errors.SpecMismatch, match="a model is called 'named@1', and version 1 needs that name"):
+        with pytest.raises(errors.SpecMismatch, match="version 1 needs the name 'named@1', which another model has"):
             publisher.publish(FIRST, version=1)
         publisher.publish(FIRST, version=2)
-    with pytest.raises(errors.InvalidArgument, match=r"'named@2' holds the bytes of one version.*read 'named'"):
+    with pytest.raises(errors.InvalidArgument, match=r"'named@2' is an internal model.*subscribe to 'named'"):
         paramserver.Subscriber(client, "named@2").pull(timeout=5)
     assert paramserver.Subscriber(client, "named@1").pull().version == 0
 

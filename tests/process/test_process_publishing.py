@@ -83,7 +83,7 @@ def test_a_version_is_there_as_a_whole_and_later_ones_follow(client: paramserver
         with pytest.raises(DeadlineExceeded, match="the newest version is 5"):
             reader.pull(min_version=6, timeout=4)  # it has to hear from the server first
         publisher.publish(state(6), version=6)
-        with pytest.raises(Gone, match=r"version 4 of 'policy' is not kept; there are: .*5, 6"):
+        with pytest.raises(Gone, match=r"version 4 of 'policy' is not kept; available versions: .*5, 6"):
             reader.pull(version=4)
 
 
@@ -97,7 +97,7 @@ def test_going_back_is_a_new_epoch_and_so_is_another_layout(client: paramserver.
         assert next(following).version == 2
         with pytest.raises(FailedPrecondition, match=r"version 1 of 'back' is below the newest, 2; .*rollback"):
             publisher.publish(state(1), version=1)
-        with pytest.raises(FailedPrecondition, match="version 2 of 'back' is published with other bits"):
+        with pytest.raises(FailedPrecondition, match="version 2 of 'back' is already published with different"):
             publisher.publish(state(1), version=2)
         assert publisher.rollback(to=1).epoch == 2
         assert reader.lag == 1
@@ -116,7 +116,7 @@ def test_going_back_is_a_new_epoch_and_so_is_another_layout(client: paramserver.
 def test_one_publisher_at_a_time_and_no_trained_model(cluster: Cluster, client: paramserver.Client) -> None:
     with paramserver.connect(",".join(cluster.addresses.values()), timeout=30, name="berta") as other:
         with paramserver.Publisher(other, "mine"):
-            with pytest.raises(RankTaken, match=r"'mine' is published by .*berta.*lease to end, in [\d.]+ s") as caught:
+            with pytest.raises(RankTaken, match=r"'mine' is published by .*berta.*lease expires in [\d.]+ s") as caught:
                 paramserver.Publisher(client, "mine")
             assert caught.value.lease_ends_ms > 0
         with paramserver.Publisher(client, "mine") as publisher:
@@ -126,7 +126,7 @@ def test_one_publisher_at_a_time_and_no_trained_model(cluster: Cluster, client: 
         client.delete("mine")
         assert not [model for model in client.models() if model.name.startswith("mine")]
     client.model("trained", {"w": (4,)}, optimizer=paramserver.sgd(0.1), initial={"w": np.zeros(4)})
-    with pytest.raises(SpecMismatch, match="'trained' is a model that is trained here"):
+    with pytest.raises(SpecMismatch, match="'trained' is a model that is trained on the servers"):
         paramserver.Publisher(client, "trained")
 
 
@@ -337,3 +337,11 @@ def test_files_are_published_and_mirrored_by_commands(
     assert run("publish", str(tmp_path / "none.npz"))[0] == codes.USAGE
     assert run("publish", str(tmp_path / "net.npz"), "--version", "4")[0] == codes.REFUSED
     assert run("rollback", "nobody", "--to", "5")[0] == codes.USAGE
+
+
+@pytest.mark.timeout(120)
+def test_the_example_of_the_guide(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    page = (Path(__file__).parents[2] / "docs/guide/publish.md").read_text()
+    code = page.partition("```python\n")[2].partition("```")[0]
+    exec(code.replace("127.0.0.1:7101", cluster.endpoints).replace('"policy"', '"guide"'), {})
+    assert f"# {capsys.readouterr().out}" in code

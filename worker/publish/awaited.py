@@ -33,7 +33,16 @@ T = TypeVar("T")
 
 
 class Publisher:
-    """`paramserver.Publisher`: await it, or enter it with `async with`, once; that takes the lease."""
+    """The asyncio version of `paramserver.Publisher`.
+
+    To take the lease, await the publisher once or enter it with `async with`.
+
+    Example:
+        ```python
+        async with aio.Publisher(client, "policy") as publisher:
+            await publisher.publish(model.state_dict(), version=step)
+        ```
+    """
 
     def __init__(
         self,
@@ -48,7 +57,11 @@ class Publisher:
         part: tuple[int, int] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Raises InvalidArgument at once, and what `paramserver.Publisher` raises when it is awaited."""
+        """Check the arguments, which are those of `paramserver.Publisher`.
+
+        Raises:
+            InvalidArgument: An argument is invalid. All other errors are raised when you await the publisher.
+        """
         self.name = name
         self._timeout = timeout
         self._publisher = blocking.Publisher.__new__(blocking.Publisher)
@@ -62,16 +75,26 @@ class Publisher:
         return self
 
     async def publish(self, weights: Mapping[str, Any], *, version: int, timeout: float = LOAD_TIMEOUT_S) -> Published:
-        """`paramserver.Publisher.publish`, awaited: name -> array of any shape, which must not change meanwhile. Raises
-        what that does."""
+        """Make `weights`, a mapping of names to arrays of any shape, the newest version.
+
+        Do not modify the arrays until the call returns. It takes, returns and raises the same as
+        `paramserver.Publisher.publish`.
+        """
         return await settled(self._publisher._start_publish(weights, version, timeout))
 
     async def rollback(self, to: int, *, timeout: float | None = None) -> Published:
-        """`paramserver.Publisher.rollback`, awaited. Raises what that does."""
+        """Make an earlier version the newest one.
+
+        It takes, returns and raises the same as `paramserver.Publisher.rollback`.
+        """
         return await settled(self._publisher._start_rollback(to, timeout))
 
     async def close(self) -> None:
-        """Let another publisher follow at once. A second call does nothing. Raises DeadlineExceeded."""
+        """Release the lease, so that another publisher can start immediately. A second call does nothing.
+
+        Raises:
+            DeadlineExceeded: The servers did not respond. The lease then expires automatically.
+        """
         closing = self._publisher._start_close()
         if closing is not None:
             await settled(closing)
@@ -86,17 +109,31 @@ class Publisher:
 
 
 class Subscriber:
-    """`paramserver.Subscriber`, awaited."""
+    """The asyncio version of `paramserver.Subscriber`.
+
+    Example:
+        ```python
+        async for weights in aio.Subscriber(client, "policy").follow():
+            model.load_state_dict(weights.torch())
+        ```
+    """
 
     def __init__(self, client: Client, name: str) -> None:
-        """Raises InvalidArgument."""
+        """Create a subscriber, with the arguments of `paramserver.Subscriber`.
+
+        Raises:
+            InvalidArgument: The name is invalid.
+        """
         self._subscriber = BlockingSubscriber(client._client, name)
         self.name = name
 
     async def pull(
         self, *, version: int | None = None, min_version: int | None = None, timeout: float | None = None
     ) -> Weights:
-        """`paramserver.Subscriber.pull`, awaited: arrays of the shapes that were published. Raises what that does."""
+        """Return one version, with arrays in the shapes that were published.
+
+        It takes, returns and raises the same as `paramserver.Subscriber.pull`.
+        """
         reader = self._subscriber
         end = reader._end(timeout)
         while True:
@@ -108,8 +145,10 @@ class Subscriber:
             timeout = reader._left(end)
 
     async def follow(self, *, timeout: float | None = None) -> AsyncIterator[Weights]:
-        """`paramserver.Subscriber.follow`, for `async for`: arrays of the shapes that were published. Raises what that
-        does."""
+        """Yield each newest version to `async for`, with arrays in the shapes that were published.
+
+        It takes, yields and raises the same as `paramserver.Subscriber.follow`.
+        """
         reader = self._subscriber
         while True:
             end = None if timeout is None else time.monotonic() + timeout
@@ -126,8 +165,7 @@ class Subscriber:
             yield reader._core.deliver(found)
 
     async def lag(self) -> int:
-        """`paramserver.Subscriber.lag`: how many versions lie between what was returned last and the newest. Raises
-        NotFound, DeadlineExceeded, Closed, Forked."""
+        """Return how many versions this subscriber is behind. It raises the same as `paramserver.Subscriber.lag`."""
         return await _in_thread(lambda: self._subscriber.lag)
 
 

@@ -201,9 +201,11 @@ VALUES8 = {kind: _values8(kind) for kind in (F8_E4M3, F8_E5M2)}
 def _checked_name(name: object) -> str:
     """Names of state dicts, which may hold dots."""
     if not isinstance(name, str) or not name or len(name) > NAME_CHARACTERS_MAX or not name.isprintable():
-        raise InvalidArgument(f"tensor {str(name)[:50]!r}", f"expected a printable name, up to {NAME_CHARACTERS_MAX}")
+        raise InvalidArgument(
+            f"tensor {str(name)[:50]!r}", f"expected a printable name of 1 to {NAME_CHARACTERS_MAX} characters"
+        )
     if name == "__metadata__":
-        raise InvalidArgument(f"tensor {name!r}", "safetensors keeps that name for itself")
+        raise InvalidArgument(f"the tensor name {name!r} is reserved by safetensors", "rename the tensor")
     return name
 
 
@@ -225,8 +227,8 @@ def _typed(name: str, array: Array, bits: str, dtype: str | None, non_finite: No
     if non_finite is not NonFinite.ALLOW and (kind in FLOATS or kind in VALUES8) and not _all_finite(kind, array):
         place = int(np.argmin(np.reshape(_finite(kind, array), -1)))
         raise errors.NonFinite(
-            f"tensor {name!r} element {place} is no finite number as {kind}",
-            "nothing was published; a publisher with non_finite=ALLOW takes such values",
+            f"tensor {name!r} element {place} is NaN or infinite in {kind}",
+            "nothing was published; to publish such values, create the Publisher with non_finite=NonFinite.ALLOW",
             tensor=name,
         )
     return kind, array
@@ -256,7 +258,7 @@ class Contents(Mapping[str, Array]):
         try:
             length = int.from_bytes(raw[:ALIGNED].tobytes(), "little")
             if length > min(DESCRIPTION_BYTES_MAX, raw.size - ALIGNED):
-                raise ValueError("a description longer than the whole")
+                raise ValueError("the header is longer than the data")
             first = ALIGNED + length
             data = raw[first:]
             description = json.loads(raw[ALIGNED : ALIGNED + length].tobytes())
@@ -271,10 +273,10 @@ class Contents(Mapping[str, Array]):
                     if not 0 <= start <= stop <= data.size or np.prod(shape, dtype=object) * TYPES[
                         said["dtype"]
                     ].itemsize != (stop - start):
-                        raise ValueError(f"tensor {name!r} does not fit")
+                        raise ValueError(f"the offsets of tensor {name!r} do not match its shape or the file")
                     self.tensors[name] = (said["dtype"], shape, data[start:stop])
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-            raise ProtocolError(f"these are no weights: {error!r}"[:300]) from None
+            raise ProtocolError(f"invalid safetensors data: {error!r}"[:300]) from None
 
     @classmethod
     def joined(cls, parts: Sequence[Contents]) -> Contents:

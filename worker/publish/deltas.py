@@ -126,13 +126,13 @@ class Delta:
         count, longs, length = _HEAD.unpack_from(delta.data) if delta.size >= _HEAD.size else (0, 0, -1)
         at = _HEAD.size + longs * _WORD.itemsize
         if length < 0 or at + count + length != delta.size:
-            raise ProtocolError("this is no delta: its parts do not fit its size")
+            raise ProtocolError("invalid delta: its header does not match its size")
         gaps, short = delta[at + count :], delta[at : at + count].view(np.int8)
         long = short == _LONG
         self.places = _places(gaps)
         """Of the words."""
         if self.places.size != count or np.count_nonzero(long) != longs:
-            raise ProtocolError("this is no delta: it has not a place and a difference for each word")
+            raise ProtocolError("invalid delta: the numbers of positions and differences do not match")
         self._differences = short.astype(np.int16).view(_WORD)
         if longs:
             self._differences[long] = delta[_HEAD.size : at].view(_WORD)
@@ -141,7 +141,7 @@ class Delta:
         """Make the new version of the one in `to`. Raises ProtocolError, and then `to` is as it was."""
         words = to.view(_WORD)
         if self.places.size and self.places[-1] >= words.size:
-            raise ProtocolError("this is no delta of that version: it names other places")
+            raise ProtocolError("invalid delta: a position is beyond the end of the version")
         np.add.at(words, self.places, self._differences)  # one visit to each place, where += makes two
 
 
@@ -158,7 +158,7 @@ def _true_places(flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.intp]:
 def _places(gaps: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
     """The places that these bytes of a delta stand for. Raises ProtocolError."""
     if gaps.size and gaps[-1] == _MORE:
-        raise ProtocolError("this is no delta: it ends within a place")
+        raise ProtocolError("invalid delta: its last position is truncated")
     more = np.flatnonzero(gaps == _MORE)
     steps = (np.delete(gaps, more) + 1).astype(np.int64)
     np.add.at(steps, more - np.arange(more.size), _MORE)

@@ -51,16 +51,18 @@ class Mirror:
                 files = [one for one in sorted(beside.iterdir()) if one.is_file() and one.name != ABOUT]
                 self._beside = [one for one in files if not one.name.endswith(OF_WEIGHTS)]
         except OSError as error:
-            raise InvalidArgument(f"{str(beside)!r}: {error.strerror or error}", "name a folder") from None
+            raise InvalidArgument(
+                f"{str(beside)!r}: {error.strerror or error}", "pass a readable directory as --beside"
+            ) from None
         try:
             folder.mkdir(parents=True, exist_ok=True)
             tempfile.TemporaryFile(dir=folder).close()  # the first version may be hours away
             latest = folder / LATEST
             if latest.exists() and not (latest.is_symlink() and _age(latest.resolve())):
-                raise InvalidArgument(f"{str(latest)!r} is there, and no mirror made it", "name another folder")
+                raise InvalidArgument(f"{str(latest)!r} exists and is not from a mirror", "use another directory")
         except OSError as error:
-            cause = "is a file, and a folder is expected" if folder.is_file() else error.strerror or error
-            raise InvalidArgument(f"{str(folder)!r}: {cause}", "name another folder") from None
+            cause = "is a file, not a directory" if folder.is_file() else error.strerror or error
+            raise InvalidArgument(f"{str(folder)!r}: {cause}", "use another directory") from None
 
     def put(self, weights: Weights) -> Path:
         """Write a version, and then have `latest` name it. Returns its folder. Raises CheckpointError."""
@@ -85,7 +87,8 @@ class Mirror:
             self._drop_older(place)
         except OSError as error:
             raise CheckpointError(
-                f"{str(place)!r} could not be written: {error.strerror or error}", "`latest` is as it was"
+                f"{str(place)!r} could not be written: {error.strerror or error}",
+                "`latest` still points to a complete version",
             ) from None
         return place
 

@@ -181,7 +181,7 @@ class PartPublishing:
                 if places.setdefault(name, part) != part:
                     raise InvalidArgument(
                         f"tensor {name!r} is in part {places[name]} and in part {part}",
-                        "each tensor belongs to one part; slices of one need names of their own",
+                        "publish each tensor in one part only, or give each slice its own name",
                     )
 
     async def roll_back(self, to: int) -> Published:

@@ -35,7 +35,18 @@ NAME_MAX = NAME_CHARACTERS_MAX - 36
 
 
 class Publisher:
-    """The only one that publishes under its name, until `close()`. A context manager."""
+    """Publishes numbered versions of weights under one name. Readers see each version atomically.
+
+    A publisher holds an exclusive lease on its name until `close()`. Use it as a context manager.
+
+    Example:
+        ```python
+        with paramserver.Publisher(client, "policy", dtype="bf16") as publisher:
+            for step in range(steps):
+                train()
+                publisher.publish(model.state_dict(), version=step)
+        ```
+    """
 
     def __init__(
         self,
@@ -50,18 +61,27 @@ class Publisher:
         part: tuple[int, int] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """name: 1 to 164 printable characters without "@"; not that of a model that is trained on the servers.
-        dtype: "fp32", "bf16" or "fp16": what floats are rounded to; None: they stay as they are, as integers always do.
-        non_finite: REJECT refuses weights that hold NaN or infinity, ALLOW publishes them.
-        keep: how many whole versions the servers keep, 1 to 64. Each takes its size on every replica.
-        keep_deltas: how many differences between one version and the next they keep, 0 to 64: a reader that has one of
-            these versions gets what changed since, if that is less. This process keeps the last version for it.
-        keep_bytes: of versions and deltas together; the newest version is always kept. None: no bound.
-        part: (number, how many): this process publishes part `number`, from 0, of each version, and others the rest.
-        timeout: seconds, for this call; None: the client's.
+        """Take the lease on `name`, and create the name if it does not exist.
 
-        Raises RankTaken (there is another publisher; it names it, and when its lease ends), SpecMismatch (a trained
-        model has that name), FailedPrecondition (a server is too old; it names the node), InvalidArgument."""
+        Args:
+            client: A connected client.
+            name: 1 to 164 printable characters without "@". It must not name a model that is trained on the servers.
+            dtype: Round floats to "fp32", "bf16" or "fp16". None keeps their types. Float8, integer and boolean
+                tensors never change.
+            non_finite: `NonFinite.REJECT` rejects weights that contain NaN or infinity. `NonFinite.ALLOW` accepts them.
+            keep: How many versions the servers keep, 1 to 64. Each can take its full size on every replica.
+            keep_deltas: How many deltas (differences between consecutive versions) the servers keep, 0 to 64. A reader
+                that is at most this far behind downloads only the deltas, if they are small enough.
+            keep_bytes: A limit on versions and deltas together, or None. The newest version is always kept.
+            part: `(index, count)`, if `count` processes each publish some of the tensors. Indexes start at 0.
+            timeout: Seconds to wait for the lease request. None uses the client's timeout.
+
+        Raises:
+            RankTaken: Another publisher holds the lease. The error names it and reports when its lease expires.
+            SpecMismatch: A trained model has this name.
+            FailedPrecondition: A server runs a release that is too old.
+            InvalidArgument: An argument is invalid.
+        """
         self._set_up(client, name, dtype, non_finite, Keep(keep, keep_deltas, keep_bytes), part)
         self._calls.result(self._start_open(timeout))
 
@@ -77,9 +97,9 @@ class Publisher:
         """All but the lease."""
         check_name("name", name)
         if len(name) > NAME_MAX:
-            raise InvalidArgument(f"a name of {len(name)} characters", f"expected at most {NAME_MAX}")
+            raise InvalidArgument(f"the name has {len(name)} characters", f"use at most {NAME_MAX}")
         if not may_be_published(name):
-            raise InvalidArgument(f"name {name!r}", f"expected one without {SEPARATOR!r}, behind which versions stand")
+            raise InvalidArgument(f"name {name!r}", f"use a name without {SEPARATOR!r}, which is reserved")
         if not _is_number(keep.versions, 1, KEEP_MAX):
             raise InvalidArgument(f"keep {keep.versions!r}", f"expected 1 to {KEEP_MAX} versions")
         if not _is_number(keep.deltas, 0, KEEP_MAX):
@@ -94,7 +114,7 @@ class Publisher:
             and _is_number(part[1], 1, PARTS_MAX)
             and _is_number(part[0], 0, part[1] - 1)
         ):
-            raise InvalidArgument(f"part {part!r}", f"expected (number from 0, how many parts), at most {PARTS_MAX}")
+            raise InvalidArgument(f"part {part!r}", f"expected (index, count) with 0 <= index < count <= {PARTS_MAX}")
         self.name = name
         self._dtype = checked_dtype(dtype)
         self._non_finite = non_finite
@@ -109,17 +129,30 @@ class Publisher:
         return self._calls.start(self._core.open(), timeout, f"publisher of {self.name!r}", self._why)
 
     def publish(self, weights: Mapping[str, Any], *, version: int, timeout: float = LOAD_TIMEOUT_S) -> Published:
-        """Make these weights the newest version. Returns when a majority of the servers has them; readers then get
-        them, whole, and until then the version before.
+        """Make `weights` the newest version.
 
-        weights: name -> array of any shape (NumPy, CuPy, or anything with DLPack, such as a PyTorch state dict).
-        version: above the newest one. The same version with the same bits, as after DeadlineExceeded, changes nothing.
-        timeout: seconds.
+        The call returns when a majority of the servers has the version, including all of its parts. Until then,
+        readers get the previous version.
 
-        Raises FailedPrecondition (readers have a newer version, or this one with other bits, or another process has
-        rolled back since; see `rollback`),
-        RankTaken (another publisher took over), NonFinite, InvalidArgument, DeadlineExceeded (it may have been
-        published all the same), Closed, Forked."""
+        Args:
+            weights: A mapping of names to arrays of any shape: NumPy, CuPy or DLPack, such as a PyTorch state dict.
+            version: A number above the newest version. Repeating the newest version with identical weights is safe
+                and changes nothing.
+            timeout: Seconds to wait.
+
+        Returns:
+            The version, with its epoch and digest.
+
+        Raises:
+            FailedPrecondition: A higher version exists, this version exists with different weights, or another
+                process has rolled back.
+            RankTaken: Another publisher has taken over.
+            NonFinite: A tensor contains NaN or infinity.
+            InvalidArgument: A name or tensor cannot be published.
+            DeadlineExceeded: The timeout expired. The version may have been published anyway.
+            Closed: The publisher or its client is closed.
+            Forked: The client was created before a fork.
+        """
         return self._calls.result(self._start_publish(weights, version, timeout))
 
     def _start_publish(self, weights: Mapping[str, Any], version: int, timeout: float) -> Future[Published]:
@@ -130,10 +163,24 @@ class Publisher:
         return self._calls.start(work, timeout, f"publishing {self.name!r}", self._why)
 
     def rollback(self, to: int, *, timeout: float | None = None) -> Published:
-        """Make version `to`, which must still be kept, the newest again. Readers are told by a higher epoch; later
-        versions go. All parts go back with the first call, and each process has to make one: until then it is refused
-        when it publishes. timeout: seconds; None: the client's. Raises Gone (it names those that are kept), RankTaken,
-        DeadlineExceeded, Closed, Forked."""
+        """Make an earlier version the newest one, and delete all later versions. Readers see a higher epoch.
+
+        With parts, the first call rolls back all of them. Every process must call this before it can publish again.
+
+        Args:
+            to: A version that the servers still keep.
+            timeout: Seconds to wait. None uses the client's timeout.
+
+        Returns:
+            The version that is now the newest.
+
+        Raises:
+            Gone: The version is no longer kept. The error lists the versions that are.
+            RankTaken: Another publisher has taken over.
+            DeadlineExceeded: The timeout expired. The rollback may have happened anyway.
+            Closed: The publisher or its client is closed.
+            Forked: The client was created before a fork.
+        """
         return self._calls.result(self._start_rollback(to, timeout))
 
     def _start_rollback(self, to: int, timeout: float | None) -> Future[Published]:
@@ -142,8 +189,13 @@ class Publisher:
         return self._calls.start(self._core.roll_back(to), timeout, f"rolling {self.name!r} back", self._why)
 
     def close(self) -> None:
-        """Let another publisher follow at once. What was published stays. A second call does nothing. Raises
-        DeadlineExceeded."""
+        """Release the lease, so that another publisher can start immediately.
+
+        Published versions remain available. A second call does nothing.
+
+        Raises:
+            DeadlineExceeded: The servers did not respond. The lease then expires automatically.
+        """
         closing = self._start_close()
         if closing is not None:
             self._calls.result(closing)
@@ -166,7 +218,7 @@ class Publisher:
     def _check(self) -> None:
         self._calls.check()
         if self._closed:
-            raise Closed(f"the publisher of {self.name!r} is closed", "make another one")
+            raise Closed(f"the publisher of {self.name!r} is closed", "create a new Publisher")
 
 
 def check_weights(weights: Mapping[str, Any], dtype: str | None) -> None:
@@ -178,7 +230,7 @@ def check_weights(weights: Mapping[str, Any], dtype: str | None) -> None:
 
 def _check_tensor_names(weights: Mapping[str, Any]) -> None:
     if isinstance(weights, Mapping) and PARTS in weights and not isinstance(weights, Contents):
-        raise InvalidArgument(f"tensor {PARTS!r}", "versions in parts keep that name for themselves")
+        raise InvalidArgument(f"the tensor name {PARTS!r} is reserved", "rename the tensor")
 
 
 def _is_number(value: object, least: int, most: int) -> bool:

@@ -47,8 +47,16 @@ KEEP_DELTAS = 10
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """What readers have now. `new_layout`: tensors are other ones, or of other shapes or types, than in the version
-    before, and `epoch` was raised for that. `duplicate`: this version was there already, with the same bits."""
+    """The result of `Publisher.publish` or `Publisher.rollback`.
+
+    Attributes:
+        version: The version number.
+        epoch: Increases after a rollback, and when tensor names, shapes or types change.
+        digest: The xxh3-128 hash of the version, in hexadecimal.
+        size: The size of the version, or of this publisher's part, in bytes.
+        new_layout: Whether tensor names, shapes or types differ from the previous version.
+        duplicate: Whether this version had already been published with identical weights.
+    """
 
     version: int
     epoch: int
@@ -119,8 +127,8 @@ class Publishing:
             except SpecMismatch as mismatch:
                 if not await ModelCreator(catalogue, servers=()).frees(self.name, asked):
                     raise SpecMismatch(
-                        f"{self.name!r} is a model that is trained here",
-                        "publish under another name; readers follow that model as it is",
+                        f"{self.name!r} is a model that is trained on the servers",
+                        "publish under another name; subscribers can follow that model directly",
                         found=mismatch.found,
                         asked=asked,
                     ) from None
@@ -160,8 +168,8 @@ class Publishing:
             same = version == head.version
             raise FailedPrecondition(
                 f"version {version} of {self.name!r} is "
-                + ("published with other bits" if same else f"below the newest, {head.version}"),
-                "versions only rise; to go back, call rollback(to=)",
+                + ("already published with different weights" if same else f"below the newest, {head.version}"),
+                "publish a higher version, or call rollback(to=) first",
             )
         self._published = lease_epoch, await self._send(contents, version, parts, published, lease_epoch)
         # As group 0 counts: nobody else published since `head`, for the lease was checked with the command.
@@ -189,11 +197,11 @@ class Publishing:
     def _went_back(self, published: tuple[PublishedVersion, ...]) -> FailedPrecondition:
         name = whole_name(self.name)
         if not published:
-            return FailedPrecondition(f"{name!r} was rolled back by another publisher", "make this publisher anew")
+            return FailedPrecondition(f"{name!r} was rolled back by another publisher", "create a new Publisher")
         to = published[-1].version
         return FailedPrecondition(
             f"{name!r} was rolled back to version {to} by another publisher",
-            f"call rollback(to={to}) here, too, and go on from that version",
+            f"call rollback(to={to}) in this process too, and continue from that version",
         )
 
     async def _under_lease(self, work: Callable[[int], Awaitable[T]], only_under: int = 0) -> T:
@@ -209,8 +217,8 @@ class Publishing:
                 await self._lease.reclaim(lease_epoch)
             except RankTaken as taken:
                 raise RankTaken(
-                    f"{self.name!r} has another publisher since",
-                    "this one's lease had ended; nothing of this version was published",
+                    f"another publisher has taken over {self.name!r}",
+                    "this publisher's lease expired, and nothing was changed; stop one of the two",
                     holder=taken.holder,
                 ) from None
             if only_under:
@@ -354,7 +362,7 @@ class Publishing:
     def _taken(self, taken: RankTaken) -> RankTaken:
         return RankTaken(
             f"{self.name!r} is published by {taken.holder or 'another client'}",
-            f"it has to close, or its lease to end, in {taken.lease_ends_ms / 1000:.1f} s if it is gone",
+            f"close that publisher; if it has died, its lease expires in {taken.lease_ends_ms / 1000:.1f} s",
             holder=taken.holder,
             lease_ends_ms=taken.lease_ends_ms,
         )

@@ -50,7 +50,7 @@ class Staging:
             return cls(to, await to.catalogue.load(spec, version, ()))
         except SpecMismatch:
             raise SpecMismatch(
-                f"a model is called {name!r}, and version {version} needs that name",
+                f"version {version} needs the name {name!r}, which another model has",
                 "publish another version, or delete that model",
             ) from None
 

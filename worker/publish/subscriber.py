@@ -144,8 +144,8 @@ class Following:
                 return None
             if not may_be_published(self.name):
                 raise InvalidArgument(
-                    f"{self.name!r} holds the bytes of one version, and gets no others",
-                    f"read {self.name.rpartition(SEPARATOR)[0]!r}; pull(version=) chooses a version",
+                    f"{self.name!r} is an internal model that stores one version",
+                    f"subscribe to {self.name.rpartition(SEPARATOR)[0]!r}, and select a version with pull(version=)",
                 )
             wanted = self._chosen(described.published, version, min_version, newer_than)
             if wanted is not None:
@@ -184,7 +184,9 @@ class Following:
         found = next((one for one in there if one.version == version), None)
         if found is None and version < head.version:
             kept = listed((one.version for one in there), ", ")
-            raise Gone(f"version {version} of {self.name!r} is not kept", f"there are: {kept}", version=head.version)
+            raise Gone(
+                f"version {version} of {self.name!r} is not kept", f"available versions: {kept}", version=head.version
+            )
         return found
 
     def _way(self, published: tuple[PublishedVersion, ...], place: int) -> tuple[int, bool] | None:
@@ -221,9 +223,7 @@ class Following:
                 contents = await aside(partial(self._held.taken, wanted.size))
                 return Weights(contents, wanted.version, wanted.epoch, wanted.digest.hex())
             if not held:  # the base came just now, so nobody has written into it
-                raise ProtocolError(
-                    f"the deltas of version {wanted.version} of {self.name!r} do not lead to its digest"
-                )
+                raise ProtocolError(f"the deltas of version {wanted.version} of {self.name!r} do not match its digest")
 
     async def _whole_and_deltas(self, base: PublishedVersion, steps: Sequence[PublishedVersion]) -> list[Delta]:
         """Take `base` as the last version. The deltas are read first: they would be gone when a slow reader has the
@@ -322,10 +322,29 @@ class Following:
 
 
 class Subscriber:
-    """Any number of them may read; none holds anything on the servers."""
+    """Reads complete versions of published weights, or of a model that is trained on the servers.
+
+    A subscriber needs no lease and no `close()`, and any number of them can read the same name. It never returns an
+    older version after a newer one, unless you request that version.
+
+    Example:
+        ```python
+        subscriber = paramserver.Subscriber(client, "policy")
+        for weights in subscriber.follow():
+            model.load_state_dict(weights.torch())
+        ```
+    """
 
     def __init__(self, client: Client, name: str) -> None:
-        """`name`: of a publisher, or of a model that is trained. It need not exist yet. Raises InvalidArgument."""
+        """Create a subscriber without contacting the servers.
+
+        Args:
+            client: A connected client.
+            name: The name of published weights or of a trained model. It does not have to exist yet.
+
+        Raises:
+            InvalidArgument: The name is invalid.
+        """
         check_name("name", name)
         self.name = name
         self._client = client
@@ -336,10 +355,23 @@ class Subscriber:
     def pull(
         self, *, version: int | None = None, min_version: int | None = None, timeout: float | None = None
     ) -> Weights:
-        """The newest version, or exactly `version`, or the newest once it is at least `min_version`, which may be below
-        0, as `step - 4` is at first. Waits for it, also for the model itself. Arrays have the shapes that were
-        published. timeout: seconds; None: the client's. Raises Gone (`version` is no longer kept), DeadlineExceeded (it
-        says what there is), Closed, Forked."""
+        """Return one version, and wait for it if necessary. By default this is the newest version.
+
+        Args:
+            version: Return exactly this version.
+            min_version: Wait until the newest version is at least this one. It may be negative, as `step - 4` is at
+                the start of training.
+            timeout: Seconds to wait. None uses the client's timeout.
+
+        Returns:
+            The version's arrays, in the shapes that were published.
+
+        Raises:
+            Gone: `version` is no longer kept.
+            DeadlineExceeded: The timeout expired. The error reports what the call was waiting for.
+            Closed: The client is closed.
+            Forked: The client was created before a fork.
+        """
         end = self._end(timeout)
         while True:
             found = self._calls.result(self._start_pull(version, min_version, NOTHING, timeout))
@@ -361,9 +393,22 @@ class Subscriber:
         return self._start(self._core.pull(version, min_version or 0, newer_than), timeout)
 
     def follow(self, *, timeout: float | None = None) -> Iterator[Weights]:
-        """Each newest version, beginning with that of now, or with the next one if this subscriber has returned that of
-        now already. Versions that are replaced while the caller works are left out. Outlasts failures of servers.
-        timeout: seconds to wait for the next one; None: for ever. Raises DeadlineExceeded, Closed, Forked."""
+        """Yield the newest version whenever there is a new one, and continue through server failures.
+
+        Iteration starts with the current version, unless this subscriber has already returned it. Versions that are
+        replaced while you work are skipped.
+
+        Args:
+            timeout: Seconds to wait for each version. None waits forever.
+
+        Yields:
+            Each version's arrays, in the shapes that were published.
+
+        Raises:
+            DeadlineExceeded: No new version arrived within `timeout`.
+            Closed: The client is closed.
+            Forked: The client was created before a fork.
+        """
         while True:
             end = None if timeout is None else time.monotonic() + timeout
             while True:
@@ -387,7 +432,14 @@ class Subscriber:
 
     @property
     def lag(self) -> int:
-        """How many versions lie between what was returned last and the newest; 0 if that is it."""
+        """The newest version number minus the last one that this subscriber returned.
+
+        It is 0 if the subscriber is up to date, and at least 1 otherwise. Reading it sends a request to the servers.
+
+        Raises:
+            NotFound: The name does not exist.
+            DeadlineExceeded: The servers did not respond within the client's timeout.
+        """
         described = self._calls.result(self._start(self._client._catalogue.describe(self.name), None))
         if described.spec.mode is Mode.PUBLISHED:
             head = described.published[-1] if described.published else None

@@ -71,7 +71,7 @@ def test_float8_keeps_its_bits_and_is_read_as_float32() -> None:
     assert found.tensors["w"][0] == "F8_E4M3"
     assert found["w"][[0x00, 0x01, 0x08, 0x38, 0x7E, 0xB8]].tolist() == [0, 2**-9, 2**-6, 1, 448, -1]
     assert np.isnan(found["w"]).sum() == 2
-    with pytest.raises(NonFinite, match="tensor 'w' element 127 is no finite number as F8_E4M3"):
+    with pytest.raises(NonFinite, match="tensor 'w' element 127 is NaN or infinite in F8_E4M3"):
         unpacked({"w": Float8()})
     library = pytest.importorskip("ml_dtypes")
     for name, codes in kinds.items():
@@ -131,7 +131,7 @@ def test_the_next_version_takes_the_place_of_the_last_and_says_what_differs() ->
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e39])
 def test_a_number_that_is_none_is_refused_with_its_place(value: float) -> None:
-    with pytest.raises(NonFinite, match="tensor 'w' element 1 is no finite number as BF16"):
+    with pytest.raises(NonFinite, match="tensor 'w' element 1 is NaN or infinite in BF16"):
         unpacked({"w": np.array([0, value])}, "bf16")
     assert not np.isfinite(unpacked({"w": np.array([0, value])}, "bf16", Policy.ALLOW)["w"]).all()
 
@@ -142,7 +142,7 @@ def test_a_number_that_is_none_is_refused_with_its_place(value: float) -> None:
         ([1], "expected a mapping"),
         ({}, "0 tensors"),
         ({"": np.ones(1)}, "expected a printable name"),
-        ({"__metadata__": np.ones(1)}, "keeps that name"),
+        ({"__metadata__": np.ones(1)}, "is reserved"),
         ({"c": np.ones(1, np.complex64)}, "tensor 'c': complex64"),
         ({"c": np.array(["a"])}, "tensor 'c': <U1"),
         ({"c": object()}, "tensor 'c'"),
@@ -166,7 +166,7 @@ def test_what_is_no_weights_is_named(tensors: Any, said: str) -> None:
 def test_a_description_that_does_not_fit_is_refused(description: Any) -> None:
     text = json.dumps(description).encode()
     raw = struct.pack("<Q", len(text)) + text + bytes(8)
-    with pytest.raises(ProtocolError, match="these are no weights"):
+    with pytest.raises(ProtocolError, match="invalid safetensors data"):
         Contents(np.frombuffer(raw, np.uint8))
     with pytest.raises(ProtocolError):
         Contents(np.frombuffer(raw[:9], np.uint8))

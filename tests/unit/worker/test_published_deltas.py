@@ -56,13 +56,13 @@ def test_what_is_no_delta_is_refused_and_changes_nothing() -> None:
     flat, size = delta_of(base, new) or (base, 0)
     raw = flat.view(np.uint8)[:size]
     for wrong in (raw[:-1], raw[:5], raw[:0]):
-        with pytest.raises(ProtocolError, match="this is no delta"):
+        with pytest.raises(ProtocolError, match="invalid delta"):
             Delta(wrong).apply(base)
-    with pytest.raises(ProtocolError, match="other places"):
+    with pytest.raises(ProtocolError, match="beyond the end"):
         Delta(raw).apply(np.zeros(3, np.float32))
     assert not base.any()
 
 
 def test_a_delta_that_ends_within_a_place_is_refused() -> None:
-    with pytest.raises(ProtocolError, match="ends within a place"):
+    with pytest.raises(ProtocolError, match="is truncated"):
         Delta(np.frombuffer(struct.pack("<QQQ", 1, 0, 2) + bytes([1, 0, 255]), np.uint8))

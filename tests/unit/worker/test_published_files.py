@@ -73,7 +73,7 @@ def test_folders_of_others_stay_although_they_are_named_like_versions(tmp_path: 
 def test_a_link_called_latest_that_no_mirror_made_stays(tmp_path: Path) -> None:
     (tmp_path / "2024-11").mkdir()
     (tmp_path / "latest").symlink_to("2024-11")
-    with pytest.raises(InvalidArgument, match="is there, and no mirror made it"):
+    with pytest.raises(InvalidArgument, match="exists and is not from a mirror"):
         Mirror(tmp_path)
 
 

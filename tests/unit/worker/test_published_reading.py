@@ -163,7 +163,7 @@ def test_deltas_that_do_not_lead_to_a_version_end_the_pull(
         return SimpleNamespace(spec=SimpleNamespace(mode=Mode.PUBLISHED), model=9, published=kept, newest=())
 
     monkeypatch.setattr(connection.catalogue, "published", published)
-    with pytest.raises(ProtocolError, match="the deltas of version 2 of 'w' do not lead to its digest"):
+    with pytest.raises(ProtocolError, match="the deltas of version 2 of 'w' do not match its digest"):
         Subscriber(client, "w").pull()
 
 

@@ -30,7 +30,7 @@ def part(*shape: int) -> PublishedVersion:
 def test_a_name_that_a_version_could_have_is_refused() -> None:
     client: Any = None
     for name in ("policy@7", "policy@", "policy@partly"):
-        with pytest.raises(errors.InvalidArgument, match="expected one without '@'"):
+        with pytest.raises(errors.InvalidArgument, match="use a name without '@'"):
             Publisher(client, name)
     assert may_be_published(part_name("policy", 12)), "a backup is restored so"
 
@@ -107,7 +107,7 @@ def test_a_publisher_that_stood_still_goes_on_if_nobody_has_its_place() -> None:
         assert (await publishing.value(1, 1)).version == 1
         assert publishing.sent == [(2, 1, 0)]
         replaced = Sending(Lease(taken=True), {1})
-        with pytest.raises(errors.RankTaken, match="'w' has another publisher since"):
+        with pytest.raises(errors.RankTaken, match="another publisher has taken over 'w'"):
             await replaced.value(1, 1)
         assert not replaced.sent
 
