@@ -1,10 +1,12 @@
-# kubectl apply -f deploy/kubernetes.yaml: three servers, a job of two workers that trains on them, a backup each night.
-# It needs the secrets that docs/operate/deploy.md makes.
-# Made from deploy/helm by `python -m tools.chart write`; change it there.
-# chart: ce720cfc25904d4aac4c8d7980367358dde2401f6bea8870ee51fbd0593a8fa9
+# Three servers, two workers and a nightly backup. Create the secrets first (docs/operate/deploy.md).
+#   kubectl apply -f deploy/kubernetes.yaml
+#   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
+# Without -l, `kubectl delete` also deletes the backups.
+# Generated from deploy/helm by `python -m tools.chart write`; make changes there.
+# chart: efe22a0a895b649ad5282013b2b4508150fdd784895ac28b42132642819a1ada
 ---
 # Source: paramserver/templates/disruption.yaml
-# Groups of three go on without one server, and stop without two.
+# A Raft group of three replicas survives the loss of one server, but not of two.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -21,17 +23,19 @@ spec:
 
 ---
 # Source: paramserver/templates/backup.yaml
-# A folder for each day, and those of `keepDays` days. One that was interrupted goes on in the next pod.
+# Backups outlive the release. This claim has no labels, so that deleting by label keeps it too.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: paramserver-backups
+  annotations:
+    helm.sh/resource-policy: keep
 spec:
   accessModes: [ReadWriteOnce]
-  resources: {requests: {storage: 20Gi}}
+  resources: {requests: {storage: "20Gi"}}
 ---
 # Source: paramserver/templates/service.yaml
-# Gives each server a name of its own. Servers have to find each other before they are ready.
+# Gives each server a DNS name. Servers must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -64,7 +68,7 @@ spec:
   serviceName: paramserver
   replicas: 3
   ordinals: {start: 1}
-  # The first start needs all of them at once.
+  # The first start of a cluster needs all servers at once.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -117,7 +121,7 @@ spec:
             - {name: PARAMSERVER_TLS_CERT, value: "/certs/$(POD_NAME).paramserver.crt"}
             - {name: PARAMSERVER_TLS_KEY, value: "/certs/$(POD_NAME).paramserver.key"}
             - {name: PARAMSERVER_REQUIRE_TLS, value: "true"}
-            # With certificates this is for the metrics alone.
+            # With TLS, this applies only to the metrics port.
             - {name: PARAMSERVER_ALLOW_REMOTE, value: "true"}
           ports:
             - {name: clients, containerPort: 7101}
@@ -140,7 +144,7 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # Stops only when the others can do without it, or after 30 s. It then hands its groups over by itself.
+                # Waits up to 30 s until the cluster can lose this server. The server then transfers its leadership.
                 command: [sh, -c, 'paramserver health --quiet --wait 30 --without "$PARAMSERVER_NODE" || true']
           resources:
             requests:
@@ -155,15 +159,16 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
-        resources: {requests: {storage: 20Gi}}
+        resources: {requests: {storage: "20Gi"}}
 
 ---
 # Source: paramserver/templates/job.yaml
-# A worker that dies is started again in its pod and takes its rank back; the others wait for it.
+# A worker that fails restarts in its pod and reclaims its rank, while the others wait.
+# A Job cannot be modified, so its name contains a hash of its specification.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: paramserver-workers
+  name: paramserver-workers-1dfef745
   labels:
     app.kubernetes.io/name: paramserver-workers
     app.kubernetes.io/instance: paramserver
@@ -189,16 +194,20 @@ spec:
           image: "paramserver:latest"
           imagePullPolicy: IfNotPresent
           command:
-            - paramserver
-            - worker
-            - --steps
-            - $(STEPS)
+            - "paramserver"
+            - "worker"
+            - "--steps"
+            - "$(STEPS)"
           env:
             - {name: STEPS, value: "500"}
             - {name: PARAMSERVER_SERVERS, value: "paramserver-1.paramserver:7101,paramserver-2.paramserver:7101,paramserver-3.paramserver:7101"}
             - {name: PARAMSERVER_RANKS, value: "2"}
             - name: PARAMSERVER_RANK
               valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+            - {name: RANK, value: "$(PARAMSERVER_RANK)"}
+            - {name: WORLD_SIZE, value: "$(PARAMSERVER_RANKS)"}
+            - {name: LOCAL_RANK, value: "0"}
+            - {name: LOCAL_WORLD_SIZE, value: "1"}
             - {name: PARAMSERVER_TLS_CA, value: /certs/ca.crt}
             - {name: PARAMSERVER_TLS_CERT, value: /certs/client.crt}
             - {name: PARAMSERVER_TLS_KEY, value: /certs/client.key}
@@ -215,6 +224,7 @@ spec:
 
 ---
 # Source: paramserver/templates/backup.yaml
+# Writes one directory per day and keeps `keepDays` days. The next pod resumes an interrupted backup.
 apiVersion: batch/v1
 kind: CronJob
 metadata:

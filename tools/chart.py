@@ -15,9 +15,11 @@ ROOT = Path(__file__).resolve().parents[1]
 CHART = ROOT / "deploy" / "helm" / "paramserver"
 RENDERED = ROOT / "deploy" / "kubernetes.yaml"
 HEAD = """\
-# kubectl apply -f deploy/kubernetes.yaml: three servers, a job of two workers that trains on them, a backup each night.
-# It needs the secrets that docs/operate/deploy.md makes.
-# Made from deploy/helm by `python -m tools.chart write`; change it there.
+# Three servers, two workers and a nightly backup. Create the secrets first (docs/operate/deploy.md).
+#   kubectl apply -f deploy/kubernetes.yaml
+#   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
+# Without -l, `kubectl delete` also deletes the backups.
+# Generated from deploy/helm by `python -m tools.chart write`; make changes there.
 # chart: """
 
 
@@ -33,10 +35,14 @@ def is_current() -> bool:
     return f"{HEAD}{digest()}\n" in RENDERED.read_text()
 
 
+def render() -> str:
+    values = "job.enabled=true,backup.enabled=true,qualifiedNames=false"  # the namespace is not known here
+    command = ["helm", "template", "paramserver", str(CHART), "--set", values]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
 def write() -> None:
-    command = ["helm", "template", "paramserver", str(CHART), "--set", "job.enabled=true,backup.enabled=true"]
-    rendered = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    RENDERED.write_text(f"{HEAD}{digest()}\n{rendered}")
+    RENDERED.write_text(f"{HEAD}{digest()}\n{render()}")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 apiVersion: v2
 name: paramserver
-description: A replicated parameter server, and workers that train on it
+description: A fault-tolerant parameter server cluster, with optional training workers and nightly backups
 type: application
 version: 0.1.0
 appVersion: 0.1.0
-# Pods get their node's number from their index.
+# Each server reads its node number from the pod index label, which Kubernetes 1.28 introduced.
 kubeVersion: ">=1.28.0-0"

@@ -1,45 +1,55 @@
 image:
   repository: paramserver
+  # Quote a tag such as "1.10", which YAML would otherwise read as the number 1.1.
   tag: latest
   pullPolicy: IfNotPresent
 
-# Servers that the cluster begins with: for good. Others join later with `paramserver node add`.
+# The initial number of servers. It cannot change after the installation; add servers with `paramserver node add`.
 replicas: 3
 
-# Secrets with what `paramserver certs create` makes: for servers and, without the nodes' files, for workers
-# (docs/operate/deploy.md). Empty: plain text, and whoever reaches a port can change everything.
+# true: servers advertise RELEASE-N.RELEASE.NAMESPACE.svc, which clients in every namespace can resolve.
+# false: they advertise RELEASE-N.RELEASE, which resolves only in their own namespace.
+# Unset: true for a new installation; `helm upgrade` keeps the names in use. The certificates must cover the names.
+qualifiedNames:
+
+# The secrets with the certificates of servers and of clients (see docs/operate/deploy.md).
+# If both are empty, TLS is off, and anyone who can reach a port can read and change every model.
 tls:
   nodes: paramserver-nodes
   clients: paramserver-clients
 
+# The volume of each server. Kubernetes does not allow an upgrade to change these values.
 storage:
   size: 20Gi
-  # Empty: the default class. It should be a disk of the machine, or as fast: every update waits for it.
+  # Empty selects the default storage class. Prefer a local disk, because every update waits for a write.
   className: ""
 
 resources:
   requests: {cpu: "2", memory: 4Gi}
 
-# Any other flag of `paramserver server` by its variable, such as PARAMSERVER_DURABILITY.
+# Further flags of `paramserver server` as environment variables, such as PARAMSERVER_DURABILITY: replicated.
 environment: {}
 
-# Workers of one training run, as an indexed Job. The image must have what the command needs.
+# The workers of one training run, as an indexed Job. An upgrade that changes the Job replaces it.
 job:
   enabled: false
   workers: 2
-  # The command finds it in the variable STEPS.
+  # Passed to the command as the environment variable STEPS.
   steps: 500
+  # The image must contain this command and its dependencies.
   command: [paramserver, worker, --steps, "$(STEPS)"]
-  # A secret whose key `token` is a worker's access token. Empty: the cluster has none.
+  # A secret with a worker's access token under the key `token`. Leave it empty if the cluster has no tokens.
   accessToken: ""
   resources: {}
 
-# Everything in the cluster, each night, to a volume of its own (docs/operate/backup.md).
+# A nightly backup of the entire cluster (see docs/operate/backup.md). `helm uninstall` keeps the backup volume.
 backup:
   enabled: false
   schedule: "30 2 * * *"
   keepDays: 7
+  # An existing PersistentVolumeClaim to use. If this is empty, the chart creates one with `size` and `className`.
+  existingClaim: ""
   size: 20Gi
   className: ""
-  # A secret whose key `token` is an admin's access token. Empty: the cluster has none.
+  # A secret with an admin's access token under the key `token`. Leave it empty if the cluster has no tokens.
   accessToken: ""

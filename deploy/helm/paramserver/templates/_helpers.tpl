@@ -3,13 +3,30 @@ app.kubernetes.io/name: paramserver
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{- /* Where each server is reached: NAME-1.NAME:7101, ... */}}
+{{- /* A value as text. Helm reads every number in a values file as a float, and would print 268435456 as 2.68435456e+08. */}}
+{{- define "paramserver.text" -}}
+{{- if and (kindIs "float64" .) (eq (toString .) (toString (float64 (int64 .)))) }}{{ int64 . }}{{ else if not (kindIs "invalid" .) }}{{ . }}{{ end }}
+{{- end }}
+
+{{- define "paramserver.image" -}}
+{{ printf "%s:%s" .Values.image.repository (include "paramserver.text" .Values.image.tag) | quote }}
+{{- end }}
+
+{{- /* What follows a pod's name in its address. An upgrade keeps the names that the installed certificates cover. */}}
+{{- define "paramserver.domain" -}}
+{{- $qualified := .Values.qualifiedNames }}
+{{- if kindIs "invalid" $qualified }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name | toJson }}
+{{- $qualified = not (contains (printf "1=%s-1.%s:7101" .Release.Name .Release.Name) $installed) }}
+{{- end }}
+{{- .Release.Name }}{{ if $qualified }}.{{ .Release.Namespace }}.svc{{ end }}
+{{- end }}
+
 {{- define "paramserver.servers" -}}
-{{- $name := .Release.Name -}}
-{{- range $at := until (int .Values.replicas) }}{{ if $at }},{{ end }}{{ $name }}-{{ add1 $at }}.{{ $name }}:7101{{ end }}
+{{- $domain := include "paramserver.domain" . -}}
+{{- range $at := until (int .Values.replicas) }}{{ if $at }},{{ end }}{{ $.Release.Name }}-{{ add1 $at }}.{{ $domain }}:7101{{ end }}
 {{- end }}
 
 {{- define "paramserver.members" -}}
-{{- $name := .Release.Name -}}
-{{- range $at := until (int .Values.replicas) }}{{ if $at }},{{ end }}{{ add1 $at }}={{ $name }}-{{ add1 $at }}.{{ $name }}:7101{{ end }}
+{{- range $at, $address := splitList "," (include "paramserver.servers" .) }}{{ if $at }},{{ end }}{{ add1 $at }}={{ $address }}{{ end }}
 {{- end }}

@@ -1,16 +1,21 @@
 {{- if .Values.backup.enabled }}
-# A folder for each day, and those of `keepDays` days. One that was interrupted goes on in the next pod.
+{{- if not .Values.backup.existingClaim }}
+# Backups outlive the release. This claim has no labels, so that deleting by label keeps it too.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ .Release.Name }}-backups
+  annotations:
+    helm.sh/resource-policy: keep
 spec:
   accessModes: [ReadWriteOnce]
   {{- with .Values.backup.className }}
   storageClassName: {{ . }}
   {{- end }}
-  resources: {requests: {storage: {{ .Values.backup.size }}}}
+  resources: {requests: {storage: {{ include "paramserver.text" .Values.backup.size | quote }}}}
 ---
+{{- end }}
+# Writes one directory per day and keeps `keepDays` days. The next pod resumes an interrupted backup.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -34,14 +39,14 @@ spec:
             fsGroup: 10001
           containers:
             - name: backup
-              image: "{{ .Values.image.repository }}:{{ .Values.image.tag }}"
+              image: {{ include "paramserver.image" . }}
               imagePullPolicy: {{ .Values.image.pullPolicy }}
               command:
                 - sh
                 - -c
                 - >-
                   paramserver backup create /backups/$(date +%F) &&
-                  find /backups -maxdepth 1 -name '20*' -mtime +{{ .Values.backup.keepDays }} -exec rm -r {} +
+                  find /backups -maxdepth 1 -name '20*' -mtime +{{ int .Values.backup.keepDays }} -exec rm -r {} +
               env:
                 - {name: PARAMSERVER_SERVERS, value: "{{ include "paramserver.servers" . }}"}
                 {{- if .Values.tls.clients }}
@@ -58,7 +63,7 @@ spec:
                 - {name: certs, mountPath: /certs, readOnly: true}
                 {{- end }}
           volumes:
-            - {name: backups, persistentVolumeClaim: {claimName: {{ .Release.Name }}-backups}}
+            - {name: backups, persistentVolumeClaim: {claimName: {{ .Values.backup.existingClaim | default (printf "%s-backups" .Release.Name) }}}}
             {{- if .Values.tls.clients }}
             - {name: certs, secret: {secretName: {{ .Values.tls.clients }}, defaultMode: 0440}}
             {{- end }}

@@ -1,4 +1,4 @@
-# Groups of three go on without one server, and stop without two.
+# A Raft group of three replicas survives the loss of one server, but not of two.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

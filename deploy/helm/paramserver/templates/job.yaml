@@ -1,13 +1,18 @@
 {{- if .Values.job.enabled }}
-# A worker that dies is started again in its pod and takes its rank back; the others wait for it.
+{{- $spec := include "paramserver.job" . }}
+# A worker that fails restarts in its pod and reclaims its rank, while the others wait.
+# A Job cannot be modified, so its name contains a hash of its specification.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-workers
+  name: {{ .Release.Name }}-workers-{{ sha256sum $spec | trunc 8 }}
   labels:
     app.kubernetes.io/name: paramserver-workers
     app.kubernetes.io/instance: {{ .Release.Name }}
-spec:
+spec: {{- $spec }}
+{{- end }}
+
+{{- define "paramserver.job" }}
   completionMode: Indexed
   completions: {{ .Values.job.workers }}
   parallelism: {{ .Values.job.workers }}
@@ -26,15 +31,22 @@ spec:
         fsGroup: 10001
       containers:
         - name: worker
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag }}"
+          image: {{ include "paramserver.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: {{- toYaml .Values.job.command | nindent 12 }}
+          command:
+            {{- range .Values.job.command }}
+            - {{ include "paramserver.text" . | quote }}
+            {{- end }}
           env:
             - {name: STEPS, value: "{{ int .Values.job.steps }}"}
             - {name: PARAMSERVER_SERVERS, value: "{{ include "paramserver.servers" . }}"}
             - {name: PARAMSERVER_RANKS, value: "{{ .Values.job.workers }}"}
             - name: PARAMSERVER_RANK
               valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+            - {name: RANK, value: "$(PARAMSERVER_RANK)"}
+            - {name: WORLD_SIZE, value: "$(PARAMSERVER_RANKS)"}
+            - {name: LOCAL_RANK, value: "0"}
+            - {name: LOCAL_WORLD_SIZE, value: "1"}
             {{- if .Values.tls.clients }}
             - {name: PARAMSERVER_TLS_CA, value: /certs/ca.crt}
             - {name: PARAMSERVER_TLS_CERT, value: /certs/client.crt}

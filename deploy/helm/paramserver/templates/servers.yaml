@@ -7,7 +7,7 @@ spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
   ordinals: {start: 1}
-  # The first start needs all of them at once.
+  # The first start of a cluster needs all servers at once.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "paramserver.labels" . | nindent 6 }}
@@ -35,7 +35,7 @@ spec:
                   matchLabels: {{- include "paramserver.labels" . | nindent 20 }}
       containers:
         - name: server
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag }}"
+          image: {{ include "paramserver.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [server]
           env:
@@ -56,10 +56,10 @@ spec:
             - {name: PARAMSERVER_TLS_KEY, value: "/certs/$(POD_NAME).{{ .Release.Name }}.key"}
             - {name: PARAMSERVER_REQUIRE_TLS, value: "true"}
             {{- end }}
-            # With certificates this is for the metrics alone.
+            # With TLS, this applies only to the metrics port.
             - {name: PARAMSERVER_ALLOW_REMOTE, value: "true"}
             {{- range $name, $value := .Values.environment }}
-            - {name: {{ $name }}, value: {{ $value | quote }}}
+            - {name: {{ $name | quote }}, value: {{ include "paramserver.text" $value | quote }}}
             {{- end }}
           ports:
             - {name: clients, containerPort: 7101}
@@ -82,7 +82,7 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # Stops only when the others can do without it, or after 30 s. It then hands its groups over by itself.
+                # Waits up to 30 s until the cluster can lose this server. The server then transfers its leadership.
                 command: [sh, -c, 'paramserver health --quiet --wait 30 --without "$PARAMSERVER_NODE" || true']
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
@@ -99,4 +99,4 @@ spec:
         {{- with .Values.storage.className }}
         storageClassName: {{ . }}
         {{- end }}
-        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        resources: {requests: {storage: {{ include "paramserver.text" .Values.storage.size | quote }}}}

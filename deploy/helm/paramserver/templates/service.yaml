@@ -1,4 +1,4 @@
-# Gives each server a name of its own. Servers have to find each other before they are ready.
+# Gives each server a DNS name. Servers must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
