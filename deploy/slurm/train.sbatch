@@ -1,46 +1,58 @@
 #!/bin/bash
-# A cluster of three servers and the workers of one training run, as one Slurm job:
+# Runs three servers and the workers of one training run as one Slurm job:
 #   sbatch deploy/slurm/train.sbatch python train.py
-# Workers that die are started again and take their rank back. The servers' folders are in DATA, which outlives the job:
-# submitted again on other machines, the run goes on where it was. All machines must share the file system that it is on.
+# A worker that fails is restarted and reclaims its rank. The servers store their data in DATA, which must be on a file
+# system that all machines share. Submit the job again to resume the run, even on other machines.
 #SBATCH --job-name=paramserver
 #SBATCH --nodes=3
 #SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task=8
 #SBATCH --time=24:00:00
 set -euo pipefail
-DATA=${DATA:-$PWD/paramserver-data}
+export DATA=${DATA:-$PWD/paramserver-data}
 PORT=${PORT:-7101}
-WORKERS=${WORKERS:-2} # on each machine
+WORKERS=${WORKERS:-2} # per machine; they divide its CPUs among themselves
+CPUS=${SLURM_CPUS_PER_TASK:-1}
+if ((SLURM_NNODES < 3 || CPUS < WORKERS)); then
+    echo "this job needs --nodes=3 or more, and --cpus-per-task=$WORKERS or more for WORKERS=$WORKERS" >&2
+    exit 2
+fi
 
-mapfile -t HOSTS < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
-members=() servers=()
+# A Slurm node name need not be a host name, so ask Slurm for each node's address.
+mapfile -t nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
+hosts=() members=() servers=()
 for at in 0 1 2; do
-    members+=("$((at + 1))=${HOSTS[at]}:$PORT")
-    servers+=("${HOSTS[at]}:$PORT")
+    hosts+=("$(sinfo --all --noheader --nodes="${nodes[at]}" --format=%o | sort -u)")
+    members+=("$((at + 1))=${hosts[at]}:$PORT")
+    servers+=("${hosts[at]}:$PORT")
 done
-# Others use the same network: everything speaks TLS, with certificates that only this user can read.
+joined() { local IFS=,; echo "$*"; }
+
+# The network is shared, so all connections use TLS. Only this user can read the keys.
 umask 077
-paramserver certs create "$DATA/certs" --hosts "$(IFS=,; echo "${HOSTS[*]:0:3}")" > /dev/null
+paramserver certs create "$DATA/certs" --hosts "$(joined "${hosts[@]}")" > /dev/null
 export PARAMSERVER_TLS_CA=$DATA/certs/ca.crt
 export PARAMSERVER_TLS_CERT=$DATA/certs/client.crt PARAMSERVER_TLS_KEY=$DATA/certs/client.key
-export DATA PORT WORKERS
-PARAMSERVER_MEMBERS=$(IFS=,; echo "${members[*]}")
-PARAMSERVER_SERVERS=$(IFS=,; echo "${servers[*]}")
-export PARAMSERVER_MEMBERS PARAMSERVER_SERVERS NODES="${HOSTS[*]:0:3}"
-export PARAMSERVER_RANKS=$((WORKERS * SLURM_NNODES))
+PARAMSERVER_MEMBERS=$(joined "${members[@]}")
+PARAMSERVER_SERVERS=$(joined "${servers[@]}")
+export PARAMSERVER_MEMBERS PARAMSERVER_SERVERS PARAMSERVER_RANKS=$((WORKERS * SLURM_NNODES))
 
-# Each machine: its server, and beside it its share of the ranks.
-srun --nodes=3 --ntasks=3 --ntasks-per-node=1 --overlap bash -c '
-    hosts=($NODES) own=$DATA/certs/${hosts[SLURM_PROCID]}
-    export PARAMSERVER_TLS_CERT=$own.crt PARAMSERVER_TLS_KEY=$own.key
-    exec paramserver server --require-tls --node $((SLURM_PROCID + 1)) --data-dir "$DATA/$((SLURM_PROCID + 1))"
-' &
-servers_job=$!
-trap 'kill "$servers_job" 2>/dev/null || true; wait "$servers_job" || true' EXIT
+# Each step names its CPUs, because whether srun inherits --cpus-per-task depends on the Slurm version.
+# The other servers continue if one exits, whatever the site's KillOnBadExit and WaitTime are.
+srun --overlap --nodelist="$(joined "${nodes[@]:0:3}")" --nodes=3 --ntasks=3 --ntasks-per-node=1 \
+    --cpus-per-task="$CPUS" --kill-on-bad-exit=0 --wait=0 bash -c '
+    node=$((SLURM_PROCID + 1))
+    export PARAMSERVER_TLS_CERT=$DATA/certs/${!node}.crt PARAMSERVER_TLS_KEY=$DATA/certs/${!node}.key
+    exec paramserver server --require-tls --node $node --data-dir "$DATA/$node"
+' server "${hosts[@]}" &
+servers_step=$!
+# srun turns SIGTERM into SIGKILL for its tasks. scancel delivers SIGTERM to them, so the servers shut down cleanly.
+trap 'scancel --signal=TERM "$SLURM_JOB_ID" || true; wait "$servers_step" || true' EXIT
 
 paramserver health --wait 600
-srun --overlap --ntasks="$PARAMSERVER_RANKS" --ntasks-per-node="$WORKERS" bash -c '
-    export PARAMSERVER_RANK=$SLURM_PROCID PARAMSERVER_SESSION="$DATA/session-$SLURM_PROCID"
+LOCAL_WORLD_SIZE=$WORKERS WORLD_SIZE=$PARAMSERVER_RANKS srun --overlap --ntasks="$PARAMSERVER_RANKS" \
+    --ntasks-per-node="$WORKERS" --cpus-per-task=$((CPUS / WORKERS)) bash -c '
+    export PARAMSERVER_RANK=$SLURM_PROCID RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID
+    export PARAMSERVER_SESSION=$DATA/session-$SLURM_PROCID
     for try in 1 2 3 4 5; do "$@" && exit 0; sleep 1; done; exit 1
 ' worker "$@"
