@@ -1,59 +1,76 @@
+# These rules expect that the scrape job is named paramserver and covers one cluster.
 groups:
   - name: paramserver
     rules:
+      # The other rules need metrics from at least one server.
+      - alert: ParamserverClusterDown
+        expr: absent(up{job="paramserver"} == 1)
+        for: 30s
+        labels: {severity: critical, job: paramserver}
+        annotations:
+          summary: No server responds
+          description: All servers are down, unreachable or missing from service discovery.
       - alert: ParamserverGroupWithoutLeader
         expr: sum by (job, group) (paramserver_group_leading) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
           summary: Group {{ $labels.group }} has no leader
-          description: Steps of the models in it wait. `paramserver status` says which nodes it lacks.
+          description: Models in this group cannot make steps. `paramserver status` shows which nodes are missing.
       - alert: ParamserverNodeDown
         expr: up{job="paramserver"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: Groups of three go on without one node, and stop without two.
+          summary: "{{ $labels.instance }} does not respond"
+          description: A group of three replicas survives the loss of one node, but not of two.
+      # Under service discovery, a deleted pod has no `up` series.
+      - alert: ParamserverNodeMissing
+        expr: max by (job) (paramserver_cluster_nodes) - count by (job) (up{job="paramserver"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus has no target for {{ $value }} of the cluster's nodes
+          description: A pod is gone or is not scraped. `paramserver status` shows which nodes are down.
       - alert: ParamserverAlarm
         expr: paramserver_alarms > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} alarms"
-          description: "`paramserver status` has their words, each with what to do."
+          description: "`paramserver status` prints each alarm and what to do about it."
       - alert: ParamserverDiskFull
         expr: paramserver_disk_full == 1
         labels: {severity: critical}
         annotations:
           summary: The disk of {{ $labels.instance }} is full
-          description: Its leaders refuse writes until there is space in the data folder.
+          description: Leaders on this node reject writes until you free space in its data directory.
       - alert: ParamserverDiskFills
         expr: paramserver_disk_free_bytes < 0.1 * paramserver_disk_size_bytes
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Less than a tenth of the disk of {{ $labels.instance }} is free
+          summary: The disk of {{ $labels.instance }} is more than 90% full
       - alert: ParamserverReplicaBehind
         expr: paramserver_replica_lag_entries > 1000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} lacks {{ $value }} entries of group {{ $labels.group }}
-          description: The group does not survive another failure until it has caught up.
+          summary: Node {{ $labels.node }} is {{ $value }} entries behind in group {{ $labels.group }}
+          description: The group cannot tolerate another failure until this replica has caught up.
       - alert: ParamserverLeadersChange
         expr: sum by (job, group) (increase(paramserver_group_leader_changes_total[10m])) > 5
         labels: {severity: warning}
         annotations:
-          summary: Group {{ $labels.group }} changed its leader {{ $value }} times in ten minutes
-          description: Look at the lag of the event loop and at the disk, then at the network.
+          summary: Group {{ $labels.group }} changed its leader {{ $value | printf "%.0f" }} times in ten minutes
+          description: Check event loop lag and the disk first, then the network.
       - alert: ParamserverLoopLate
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(paramserver_loop_lag_seconds_bucket[5m]))) > 0.15
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The event loop of {{ $labels.instance }} is late
-          description: Near the election timeout (300 ms) leaders change without a fault. Give the machine more cores.
+          summary: The event loop of {{ $labels.instance }} lags
+          description: Lag near the election timeout (300 ms) causes unnecessary elections. Give the server more cores.
       - alert: ParamserverTrainingStands
         expr: >-
           sum by (job, model) (paramserver_model_push_streams{mode!="rounds"}) > 0
@@ -61,5 +78,5 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Model {{ $labels.model }} has workers, and has made no step for ten minutes
-          description: "`paramserver_rank_last_total` and `paramserver status` say whom it waits for."
+          summary: Model {{ $labels.model }} has workers but has made no step for ten minutes
+          description: "`paramserver_rank_last_total` and `paramserver status` show which rank it is waiting for."

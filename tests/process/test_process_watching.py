@@ -88,6 +88,7 @@ def test_what_people_ask_for_is_there(cluster: Cluster) -> None:
 
     for one in nodes:
         assert one["paramserver_model_steps_total", (("model", MODEL),)] == STEPS
+        assert one["paramserver_cluster_nodes", ()] == 3
         assert one["paramserver_disk_free_bytes", ()] > 0
         assert one["paramserver_log_size_bytes", ()] > 0
         assert one["paramserver_loop_lag_seconds_bucket", (("le", "+Inf"),)] > 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from paramserver.server.catalogue.state import Model
@@ -31,11 +31,11 @@ MODELS_MAX = 100
 RANK_SERIES_MAX = 512
 """Ranks with series of their own, of all models: each costs a scrape some microseconds."""
 GAUGES = {
-    "memory_bytes_bound": ("memory_limit_bytes", "What this node's memory is bounded by now."),
-    "connections": ("client_connections", "Connections of clients."),
-    "calls": ("client_calls", "Calls and streams of clients."),
+    "memory_bytes_bound": ("memory_limit_bytes", "Current upper limit of this node's memory use."),
+    "connections": ("client_connections", "Open client connections."),
+    "calls": ("client_calls", "Client calls and streams in progress."),
     "push_streams": ("push_streams", "Streams on which workers push gradients."),
-    "pulls": ("pulls", "Pulls that are served now."),
+    "pulls": ("pulls", "Pulls in progress."),
 }
 OUTCOMES = ("taken", "duplicate", "repeated")
 
@@ -43,7 +43,8 @@ OUTCOMES = ("taken", "duplicate", "repeated")
 class Metrics:
     """`status`: what the node says of itself, in brief; `counters` and `gauges`: the rest of it. `shards`: the models'
     parts that are hosted here. `leaderships`: how often this node became a group's leader. `catalogue`: the models as
-    group 0's replica here has them. Raises `ImportError` without the package prometheus_client."""
+    group 0's replica here has them. `groups`, `nodes`: of the entire cluster, so that alerts can notice absent ones.
+    Raises `ImportError` without the package prometheus_client."""
 
     def __init__(
         self,
@@ -57,6 +58,8 @@ class Metrics:
         steps: StepFigures,
         disk: DiskSpace,
         catalogue: Callable[[], Iterable[Model]] = tuple,
+        groups: Collection[int] = (),
+        nodes: Collection[int] = (),
     ) -> None:
         from prometheus_client import ProcessCollector, generate_latest
 
@@ -69,6 +72,8 @@ class Metrics:
         self._steps = steps
         self._disk = disk
         self._catalogue = catalogue
+        self._groups = groups
+        self._nodes = nodes
         self._process = ProcessCollector(registry=None)
         self._encode = generate_latest
 
@@ -84,13 +89,14 @@ class Metrics:
         yield from self._process.collect()
         yield from _node(status, self._gauges())
         yield from _counts(self._counters())
-        yield from _groups(status.groups, self._leaderships)
+        yield _gauge("cluster_nodes", "Nodes in the cluster, including those that are down.", len(self._nodes))
+        yield from _groups(status.groups, self._leaderships, self._groups)
         yield from self._models()
         yield from _rounds(self._catalogue())
         yield from self._disk_space(status)
         yield _histogram(
             "commit_duration_seconds",
-            "From the proposal of an update by a leader here until it is committed and applied.",
+            "Time from when a leader on this node proposes an update until it is committed and applied.",
             self._steps.commits(),
             self._steps.commits_s,
         )
@@ -110,8 +116,8 @@ class Metrics:
                 steps[name] = min(steps.get(name, done), done)
                 if (count := self._load.push_streams[create.model]) > 0:
                     streams[name, create.spec.mode.name.lower()] = count
-        yield _counter("model_steps", "Steps that all blocks of the model here have made.", ["model"], steps)
-        text = "Streams on which workers push to the model. In mode `rounds` they may be silent for hours."
+        yield _counter("model_steps", "Steps that this node's replicas of the model have completed.", ["model"], steps)
+        text = "Streams on which workers push to the model. In mode `rounds` they can be idle for hours."
         yield _gauge("model_push_streams", text, streams, ["model", "mode"])
         sizes: Counter[tuple[str, str]] = Counter()
         late: Counter[tuple[str, str]] = Counter()
@@ -127,21 +133,21 @@ class Metrics:
                     rank = str(number) if number < RANKS_MAX else f"{RANKS_MAX}+"
                     late[name, rank] += of.late_s  # type: ignore[assignment]
                     last[name, rank] += of.last
-        text = "Bytes of gradients pushed, of weights returned to those who pushed, and of weights pulled."
+        text = "Bytes of gradients pushed, of weights returned in response, and of weights pulled."
         yield _counter("model_transferred_bytes", text, ["model", "direction"], sizes)
-        text = "How much later than the first rank this one brought its part of each step, added up."
+        text = "Total time by which this rank's gradients arrived after the first rank's."
         yield _counter("rank_late_seconds", text, ["model", "rank"], late)
-        text = "Steps for which this rank was the last that all others waited for."
+        text = "Steps in which this rank's gradient arrived last."
         yield _counter("rank_last", text, ["model", "rank"], last)
 
     def _disk_space(self, status: pb.NodeStatus) -> Iterator[Metric]:
         space = self._disk.seen
         if space is not None:
-            yield _gauge("disk_size_bytes", "Size of the data folder's file system.", space.size)
-            yield _gauge("disk_free_bytes", "What is left on it.", space.free)
-            yield _gauge("log_size_bytes", "The write-ahead log on disk.", space.log)
-            yield _gauge("snapshots_size_bytes", "Snapshots on disk.", space.snapshots)
-        yield _gauge("disk_full", "1: leaders here refuse writes for want of space.", status.disk_full)
+            yield _gauge("disk_size_bytes", "Size of the data directory's file system.", space.size)
+            yield _gauge("disk_free_bytes", "Free space on the data directory's file system.", space.free)
+            yield _gauge("log_size_bytes", "Size of the write-ahead log on disk.", space.log)
+            yield _gauge("snapshots_size_bytes", "Size of the snapshots on disk.", space.snapshots)
+        yield _gauge("disk_full", "1 if leaders on this node reject writes because the disk is full.", status.disk_full)
 
 
 def _node(status: pb.NodeStatus, gauges: Mapping[str, float]) -> Iterator[Metric]:
@@ -153,10 +159,10 @@ def _node(status: pb.NodeStatus, gauges: Mapping[str, float]) -> Iterator[Metric
         "service_instance_id": str(status.node),
         "service_version": status.version,
     }
-    yield InfoMetricFamily("target", "Who this is, in OpenTelemetry's words.", about)
-    text = "1: this node belongs to its cluster; 0: it waits, or was removed."
+    yield InfoMetricFamily("target", "Identity of this node as OpenTelemetry resource attributes.", about)
+    text = "1 if this node is a cluster member, 0 if it awaits admission or was removed."
     yield _gauge("serving", text, status.state == "serving")
-    yield _gauge("alarms", "Alarms that stand now; `paramserver status` has their words.", len(status.alarms))
+    yield _gauge("alarms", "Active alarms. `paramserver status` prints them.", len(status.alarms))
     for key, (name, text) in GAUGES.items():
         if key in gauges:
             yield _gauge(name, text, gauges[key])
@@ -169,18 +175,21 @@ def _counts(counters: Mapping[str, int]) -> Iterator[Metric]:
             if key.startswith(prefix):
                 refused[key.removeprefix(prefix)] += count
                 break
-    yield _counter("refusals", "Calls and pushes that were refused.", ["reason"], refused)
+    yield _counter("refusals", "Rejected calls and pushes.", ["reason"], refused)
     pushes = {outcome: counters.get(f"pushes_{outcome}", 0) for outcome in OUTCOMES}
-    yield _counter("pushes", "Blocks of gradients by what became of them.", ["outcome"], pushes)
+    yield _counter("pushes", "Gradient blocks received, by outcome.", ["outcome"], pushes)
     dropped = sum(count for key, count in counters.items() if key.startswith(("messages_dropped_", "peers_dropped_")))
     yield _counter("node_messages_dropped", "Messages between nodes that were dropped.", [], {(): dropped})
-    yield _counter("log_syncs", "Times that the log was made durable.", [], {(): counters.get("wal_syncs", 0)})
+    yield _counter("log_syncs", "Syncs of the write-ahead log to disk.", [], {(): counters.get("wal_syncs", 0)})
     yield _counter(
-        "replicas_rebuilt", "Replicas here whose state was wrong.", [], {(): counters.get("replicas_rebuilt", 0)}
+        "replicas_rebuilt",
+        "Replicas rebuilt because their state diverged.",
+        [],
+        {(): counters.get("replicas_rebuilt", 0)},
     )
     bounds = [(str(step / 1000), float(counters.get(f"loop_lag_le_{step}_ms", 0))) for step in STEPS_MS]
     bounds.append(("+Inf", float(counters.get("loop_lag_samples", 0))))
-    text = "How late the event loop was: it serves votes and heartbeats."
+    text = "Delay of the event loop, which handles votes and heartbeats."
     yield _histogram("loop_lag_seconds", text, bounds, counters.get("loop_lag_total_ms", 0) / 1000)
 
 
@@ -188,16 +197,17 @@ def _rounds(models: Iterable[Model]) -> Iterator[Metric]:
     newest = sorted((model for model in models if model.rounds), key=lambda model: model.model)[-MODELS_MAX:]
     latest = {model.spec.name: model.rounds[-1] for model in newest}
     begun = {name: one.round + 1 for name, one in latest.items()}
-    yield _counter("model_rounds", "Rounds that have begun.", ["model"], begun)
+    yield _counter("model_rounds", "Rounds started.", ["model"], begun)
     members = {name: len(one.members) for name, one in latest.items()}
-    yield _gauge("round_members", "Members that take part in the latest round.", members, ["model"])
+    yield _gauge("round_members", "Workers in the latest round.", members, ["model"])
     late = [(name, str(rank)) for name, one in latest.items() for rank in one.late][:RANK_SERIES_MAX]
-    text = "1: the latest round began without this member, which was not ready."
+    text = "1 if the latest round started without this worker because it was not ready."
     yield _gauge("round_late", text, dict.fromkeys(late, 1), ["model", "rank"])
 
 
-def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int]) -> Iterator[Metric]:
-    leads, known, applied, replicas = {}, {}, {}, {}
+def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int], every: Iterable[int]) -> Iterator[Metric]:
+    leads = dict.fromkeys(map(str, every), False)
+    known, applied, replicas = {}, {}, {}
     terms, sizes, entries = {}, {}, {}
     for state in groups:
         group = str(state.group)
@@ -210,16 +220,16 @@ def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int]) -> 
         if state.role == "leader":
             for member in state.members:
                 replicas[group, str(member.node)] = max(0, state.last_index - member.match_index)
-    yield _gauge("group_leading", "1: this node leads the group and serves.", leads, ["group"])
-    yield _gauge("group_led", "1: the replica here runs and knows a leader.", known, ["group"])
-    yield _gauge("group_term", "The group's term.", terms, ["group"])
-    yield _gauge("group_state_bytes", "Memory of the replica's state.", sizes, ["group"])
-    yield _gauge("group_log_entries", "Entries that no snapshot has replaced yet.", entries, ["group"])
-    yield _gauge("group_unapplied_entries", "Committed, and not applied here yet.", applied, ["group"])
-    text = "Entries that this leader has and the replica on that node lacks."
+    yield _gauge("group_leading", "1 if this node is the group's active leader.", leads, ["group"])
+    yield _gauge("group_led", "1 if this node's replica is running and knows a leader.", known, ["group"])
+    yield _gauge("group_term", "The group's Raft term.", terms, ["group"])
+    yield _gauge("group_state_bytes", "Memory used by the replica's state.", sizes, ["group"])
+    yield _gauge("group_log_entries", "Log entries not yet compacted into a snapshot.", entries, ["group"])
+    yield _gauge("group_unapplied_entries", "Committed entries not yet applied on this node.", applied, ["group"])
+    text = "Log entries that the replica on the given node is behind this leader."
     yield _gauge("replica_lag_entries", text, replicas, ["group", "node"])
     changes = {str(group): count for group, count in leaderships.items()}
-    text = "Times that this node became the group's leader; over all nodes, its changes of leader."
+    text = "Times this node became the group's leader. Sum over nodes to count leader changes."
     yield _counter("group_leader_changes", text, ["group"], changes)
 
 

@@ -63,6 +63,8 @@ class Watchers:
             steps=steps,
             disk=disk,
             catalogue=catalogue,
+            groups=groups.layout,
+            nodes=groups.addresses,
         )
         self._readiness = Readiness(groups, unary, status, unready)
         self._disk = disk

@@ -44,6 +44,7 @@ def metrics(shards: list[Any], load: Load, steps: StepFigures) -> Metrics:
         gauges=dict,
         shards=lambda: shards,
         leaderships={1: 2},
+        groups=(0, 1),
         load=load,
         steps=steps,
         disk=DiskSpace("nowhere", log="wal", snapshots="snapshots"),
@@ -74,6 +75,10 @@ def everything() -> str:
     one._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
     one._disk.seen = Space(1, 1, 1, 1)
     return asyncio.run(one.text()).decode()
+
+
+def test_a_group_without_a_replica_here_has_a_series_so_that_its_loss_raises_an_alert() -> None:
+    assert 'paramserver_group_leading{group="0"} 0.0' in everything()
 
 
 def test_steps_wait_for_the_late_rank() -> None:
