@@ -1,21 +1,20 @@
 # Three servers, Prometheus and Grafana on one machine:
 #   docker compose -f deploy/compose.yaml up --build -d
-#   docker compose -f deploy/compose.yaml run --rm job      (STEPS=2000 in front of it trains for longer)
-# Servers and workers speak TLS, with certificates that the first command makes. The page is at http://localhost:7191, Grafana at http://localhost:3000.
+#   docker compose -f deploy/compose.yaml run --rm job      (set STEPS=2000 to train longer)
+# The first command creates the TLS certificates.
+# The monitoring page is at http://localhost:7191, and Grafana is at http://localhost:3000.
 name: paramserver
 
 x-server: &server
   image: paramserver
-  build:
-    context: ..
-    dockerfile: deploy/Containerfile
+  pull_policy: never
   command: ["server"]
   restart: unless-stopped
   stop_grace_period: 30s
   depends_on:
     certs: {condition: service_completed_successfully}
   healthcheck:
-    # Past the web proxy, which Docker hands to containers.
+    # Bypasses the HTTP proxy that Docker may configure in containers.
     test: ["CMD", "python", "-c", "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:7191/healthz', timeout=5)"]
     interval: 10s
     timeout: 6s
@@ -28,11 +27,12 @@ x-environment: &environment
   PARAMSERVER_METRICS_LISTEN: 0.0.0.0:7191
   PARAMSERVER_TLS_CA: /certs/ca.crt
   PARAMSERVER_REQUIRE_TLS: "true"
-  # For the page and the metrics, which are plain text, and published to this machine alone.
+  # The monitoring port has no TLS. It is published only to this machine.
   PARAMSERVER_ALLOW_REMOTE: "true"
 
 services:
-  # Runs at each `up`, and so renews them. On one machine the CA's key may lie beside them.
+  # Renews the certificates at each `up`. On a single machine, the CA key can share their volume.
+  # Only this service builds the image: parallel builds of one tag can fail with "image already exists".
   certs:
     image: paramserver
     build:
@@ -68,6 +68,7 @@ services:
 
   job:
     image: paramserver
+    pull_policy: never
     profiles: ["job"]
     command: ["launch", "-n", "2", "--", "paramserver", "worker", "--steps", "${STEPS:-500}"]
     environment:
