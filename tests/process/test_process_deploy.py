@@ -6,11 +6,9 @@ files name are others, which are free.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import shlex
-import signal
 import socket
 import subprocess
 import sys
@@ -37,7 +35,9 @@ NODES = (1, 2, 3)
 STEPS = "10"
 """What the files' variable of that name is set to."""
 BIN = Path(sys.executable).parent
-PLACE = re.compile(r"(0\.0\.0\.0|127\.0\.0\.1|(?:server|paramserver|ps)-(\d)(?:\.paramserver)?)(:\d+)?")
+PLACE = re.compile(
+    r"(0\.0\.0\.0|127\.0\.0\.1|(?:server|paramserver|ps)-(\d)(?:\.paramserver(?:\.default\.svc)?)?)(:\d+)?"
+)
 SMALL = {
     "PARAMSERVER_SEGMENT_BYTES": str(4 << 20),
     "PARAMSERVER_ELECTION_TIMEOUT_MS": "5000",
@@ -164,7 +164,8 @@ def test_kubernetes(machines: Machines) -> None:
     first = servers["ordinals"]["start"]
     nodes = range(first, first + servers["replicas"])
     told = {node: variables(container, node) for node in nodes}
-    create = re.findall(r"paramserver (certs create .*)", PAGE.read_text())[0].replace("create certs", "create /certs")
+    create = re.findall(r"paramserver (certs create .*)", PAGE.read_text().replace("\\\n", ""))[0]
+    create = create.replace("create certs", "create /certs")
     ended(machines.start(1, "certs", ["paramserver", *create.split()], {}))
     for node in nodes:
         machines.start(node, f"pod-{node}", ["paramserver", *container["args"]], told[node])
@@ -243,49 +244,3 @@ def test_systemd(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -
         machines.await_ready("ExecStart-1")
         assert machines.children["ExecStart-1"].terminate() == 0
         assert heard.recv(1000) == b"STOPPING=1"
-
-
-SRUN = f"""#!{sys.executable}
-# srun, as far as the script uses it: the command once a task, each on a machine of its own.
-import os, signal, subprocess, sys
-words = sys.argv[1:]
-flags = []
-while words[0].startswith("--"):
-    flags.append(words.pop(0))
-tasks = int(next(one.partition("=")[2] for one in flags if one.startswith("--ntasks=")))
-started = [subprocess.Popen(words, env={{**os.environ, "SLURM_PROCID": str(task)}}) for task in range(tasks)]
-signal.signal(signal.SIGTERM, lambda *_: [one.terminate() for one in started])
-sys.exit(max(abs(one.wait()) for one in started))
-"""
-
-
-def test_slurm(machines: Machines) -> None:
-    programs = machines.folder / "bin"
-    programs.mkdir()
-    hosts = " ".join(f"127.0.0.{node}" for node in NODES)
-    for name, text in (("srun", SRUN), ("scontrol", f"#!/bin/sh\nprintf '%s\\n' {hosts}\n")):
-        (programs / name).write_text(text)
-        (programs / name).chmod(0o755)
-    environment = {
-        **os.environ,
-        **SMALL,
-        "PATH": f"{programs}:{BIN}:{os.environ['PATH']}",
-        "SLURM_JOB_NODELIST": "node[1-3]",
-        "SLURM_NNODES": "3",
-        "DATA": str(machines.folder / "slurm"),
-        "PORT": machines.here(1, "0.0.0.0:7101").rpartition(":")[2],
-        "WORKERS": "1",
-        "XDG_STATE_HOME": str(machines.folder / "state"),
-    }
-    command = ["bash", str(DEPLOY / "slurm" / "train.sbatch"), "paramserver", "worker", "--steps", STEPS, "--json"]
-    with subprocess.Popen(
-        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
-    ) as job:
-        try:
-            told, said = job.communicate()
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(job.pid, signal.SIGKILL)
-    assert job.returncode == 0, said[-3000:]
-    assert sum(line.startswith("{") for line in told.splitlines()) == 3, "a result for each rank"
-    assert "stopped" in said, "the servers end in order"

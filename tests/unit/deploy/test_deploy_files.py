@@ -30,6 +30,13 @@ def test_compose_file() -> None:
                 assert (DEPLOY / volume.partition(":")[0]).exists(), volume
 
 
+def test_one_service_builds_the_image_and_none_pulls_it() -> None:
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    ours = {name: one for name, one in services.items() if one["image"] == "paramserver"}
+    assert [name for name, one in ours.items() if "build" in one] == ["certs"]
+    assert {one.get("pull_policy") for name, one in ours.items() if name != "certs"} == {"never"}
+
+
 def test_the_manifests_are_those_of_the_chart() -> None:
     assert chart.is_current(), "python -m tools.chart write"
 
@@ -49,6 +56,6 @@ def test_board_and_alerts_name_series_that_there_are() -> None:
     assert len(named) > 10
     assert named - there == set()
     page = (DEPLOY.parent / "docs" / "operate" / "monitoring.md").read_text()
-    shown = {f"paramserver_{name}" for name in re.findall(r"`([a-z_]+)(?:\{[a-z,]+\})?`", page.split("## Series")[1])}
+    shown = {f"paramserver_{name}" for name in re.findall(r"`([a-z_]+)(?:\{[a-z,]+\})?`", page.split("## Metrics")[1])}
     bare = {re.sub(r"_(bucket|count|sum)$", "", name) for name in there if name.startswith("paramserver_")}
     assert bare - shown == set(), "a series that the manual lacks"

@@ -1,0 +1,87 @@
+"""Alert rules and dashboard queries, evaluated by the real promtool."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.adapters.deploy.daemons import DEPLOY
+
+UP, DOWN, GONE = "1x40", "1x4 0x35", "1x4 stale"
+"""A target's `up` series over ten minutes. A target that leaves service discovery has none."""
+
+
+def series(*targets: str) -> list[dict[str, str]]:
+    """Node N leads group N. The series of a node end when it is no longer up."""
+    found = []
+    for node, up in enumerate(targets, start=1):
+        labels = f'job="paramserver",instance="server-{node}"'
+        values = {f"paramserver_cluster_nodes{{{labels}}}": 3}
+        values |= {f'paramserver_group_leading{{{labels},group="{group}"}}': int(group == node) for group in (1, 2)}
+        found.append({"series": f"up{{{labels}}}", "values": up})
+        found += [
+            {"series": name, "values": f"{value}x40" if up == UP else f"{value}x4 stale"}
+            for name, value in values.items()
+        ]
+    return found
+
+
+def promtool(*words: str) -> None:
+    done = subprocess.run(["promtool", *words], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def expect(tmp_path: Path, targets: tuple[str, ...], query: str, samples: list[dict[str, Any]]) -> None:
+    check = {"expr": query, "eval_time": "5m", "exp_samples": samples}
+    test = {"interval": "15s", "input_series": series(*targets), "promql_expr_test": [check]}
+    rules = [str(DEPLOY / "prometheus" / "alerts.yml")]
+    (tmp_path / "test.yml").write_text(yaml.dump({"rule_files": rules, "evaluation_interval": "15s", "tests": [test]}))
+    promtool("test", "rules", str(tmp_path / "test.yml"))
+
+
+def test_the_configuration_and_its_rules_are_valid() -> None:
+    promtool("check", "config", str(DEPLOY / "prometheus" / "prometheus.yml"))
+
+
+@pytest.mark.parametrize(
+    ("targets", "alerts"),
+    [
+        ((UP, UP, UP), {}),
+        ((UP, UP, DOWN), {"NodeDown": "warning"}),
+        ((UP, UP, GONE), {"NodeMissing": "warning"}),
+        ((UP, GONE, GONE), {"NodeMissing": "warning", "GroupWithoutLeader": "critical"}),
+        ((DOWN, DOWN, DOWN), {"NodeDown": "warning", "ClusterDown": "critical"}),
+        ((GONE, GONE, GONE), {"ClusterDown": "critical"}),
+    ],
+)
+def test_alerts_when_servers_are_lost(targets: tuple[str, ...], alerts: dict[str, str], tmp_path: Path) -> None:
+    firing = [
+        {"labels": f'{{alertname="Paramserver{name}",severity="{severity}"}}', "value": 1}
+        for name, severity in alerts.items()
+    ]
+    expect(tmp_path, targets, 'max by (alertname, severity) (ALERTS{alertstate="firing"})', firing)
+
+
+@pytest.mark.parametrize(
+    ("title", "targets", "value"),
+    [
+        ("Groups without a leader", (UP, UP, UP), 0),
+        ("Groups without a leader", (UP, GONE, GONE), 1),
+        ("Groups without a leader", (GONE, GONE, GONE), None),
+        ("Nodes down", (UP, UP, UP), 0),
+        ("Nodes down", (UP, DOWN, GONE), 2),
+        ("Nodes down", (DOWN, DOWN, DOWN), 3),
+        ("Nodes down", (GONE, GONE, GONE), None),
+    ],
+)
+def test_the_dashboard_never_shows_zero_for_lost_servers(
+    title: str, targets: tuple[str, ...], value: int | None, tmp_path: Path
+) -> None:
+    panels = json.loads((DEPLOY / "grafana" / "paramserver.json").read_text())["panels"]
+    (query,) = [target["expr"] for panel in panels if panel["title"] == title for target in panel["targets"]]
+    expect(tmp_path, targets, query, [] if value is None else [{"labels": "{}", "value": value}])

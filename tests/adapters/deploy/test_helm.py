@@ -1,0 +1,171 @@
+"""The chart with the real helm and a real Kubernetes API server. There is no kubelet, so no pod runs."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from cryptography import x509
+
+from paramserver.lab.cluster import wait_for
+from tests.adapters.deploy.daemons import DEPLOY, Daemons, daemons
+from tools import chart
+
+pytestmark = pytest.mark.timeout(300)
+
+
+@pytest.fixture(scope="module")
+def api() -> Iterator[Daemons]:
+    with daemons() as running:
+        directory = running.directory
+        running.run("paramserver", "certs", "create", "api", "--hosts", "127.0.0.1")
+        key = f"{directory}/api/127.0.0.1.key"
+        (directory / "tokens.csv").write_text("test,admin,admin,system:masters\n")
+        running.environment = {"KUBECONFIG": f"{directory}/kubeconfig", "HOME": str(directory)}
+        running.start("etcd", "etcd", f"--data-dir={directory}/etcd")
+        running.start(
+            "kube-apiserver",
+            "kube-apiserver",
+            "--etcd-servers=http://127.0.0.1:2379",
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            "--endpoint-reconciler-type=none",
+            "--service-cluster-ip-range=10.0.0.0/24",
+            f"--tls-cert-file={directory}/api/127.0.0.1.crt",
+            f"--tls-private-key-file={key}",
+            f"--token-auth-file={directory}/tokens.csv",
+            "--service-account-issuer=test",
+            f"--service-account-key-file={directory}/api/127.0.0.1.crt",
+            f"--service-account-signing-key-file={key}",
+            # Without a controller manager, nothing would remove this plugin's finalizer from deleted claims.
+            "--disable-admission-plugins=StorageObjectInUseProtection",
+        )
+        for words in (
+            f"set-cluster test --server=https://127.0.0.1:6443 --certificate-authority={directory}/api/ca.crt",
+            "set-credentials admin --token=test",
+            "set-context test --cluster=test --user=admin",
+            "use-context test",
+        ):
+            running.run("kubectl", "config", *words.split())
+        wait_for(lambda: running.attempt("kubectl", "get", "--raw=/readyz").stdout == "ok", "the API server", 200, 1)
+        yield running
+
+
+class Release:
+    """The release `paramserver` in a namespace of its own."""
+
+    def __init__(self, api: Daemons, namespace: str) -> None:
+        self._api = api
+        self._namespace = f"--namespace={namespace}"
+        api.run("kubectl", "create", "namespace", namespace)
+
+    def run(self, *command: str, stdin: str = "") -> str:
+        return self._api.run(*command, self._namespace, stdin=stdin)
+
+    def upgrade(self, **values: Any) -> None:
+        self.run("helm", "upgrade", "--install", "paramserver", str(chart.CHART), "-f", "-", stdin=yaml.dump(values))
+
+    def objects(self, kind: str) -> dict[str, Any]:
+        found = json.loads(self.run("kubectl", "get", kind, "-o", "json"))["items"]
+        return {one["metadata"]["name"]: one["spec"] for one in found}
+
+    def container(self, kind: str) -> dict[str, Any]:
+        (spec,) = self.objects(kind).values()
+        (container,) = spec.get("jobTemplate", {"spec": spec})["spec"]["template"]["spec"]["containers"]
+        return {**container, "env": {one["name"]: one.get("value") for one in container["env"]}}
+
+
+def test_the_plain_manifests_are_what_helm_renders() -> None:
+    assert list(yaml.safe_load_all(chart.render())) == list(yaml.safe_load_all(chart.RENDERED.read_text()))
+
+
+def test_backups_outlive_the_release(api: Daemons) -> None:
+    release = Release(api, "backups")
+    release.upgrade(backup={"enabled": True})
+    release.upgrade(backup={"enabled": False})
+    assert (list(release.objects("pvc")), release.objects("cronjob")) == (["paramserver-backups"], {})
+    release.upgrade(backup={"enabled": True})
+    release.run("helm", "uninstall", "paramserver")
+    assert (list(release.objects("pvc")), release.objects("statefulset")) == (["paramserver-backups"], {})
+    release.upgrade(backup={"enabled": True})  # a new installation adopts the claim
+
+
+def test_an_existing_claim_is_used(api: Daemons) -> None:
+    release = Release(api, "claim")
+    release.upgrade(backup={"enabled": True, "existingClaim": "mine"})
+    assert release.objects("pvc") == {}
+    assert '"claimName": "mine"' in json.dumps(release.objects("cronjob"))
+
+
+def test_the_plain_manifests_apply_and_their_delete_command_keeps_backups(api: Daemons) -> None:
+    release = Release(api, "plain")
+    for command in re.findall(r"^#   (kubectl .*)", chart.RENDERED.read_text(), re.MULTILINE):
+        release.run(*command.replace("deploy/", f"{DEPLOY}/").split())
+    assert list(release.objects("pvc,statefulset,job,cronjob,service,pdb")) == ["paramserver-backups"]
+
+
+def test_numbers_in_a_values_file_stay_as_written(api: Daemons) -> None:
+    release = Release(api, "numbers")
+    release.upgrade(
+        image={"tag": 20260101},
+        environment={"PARAMSERVER_WINDOW_BYTES": 268435456, "SHARE": 0.5, "PARAMSERVER_PREFER_AFTER_MS": 0, "ON": True},
+        job={"enabled": True, "steps": 2_000_000, "command": ["train", "--tokens", 3_000_000_000, "--lr", 0.001]},
+        backup={"enabled": True, "keepDays": 1_000_000},
+    )
+    server, worker, backup = map(release.container, ("statefulset", "job", "cronjob"))
+    assert {one["image"] for one in (server, worker, backup)} == {"paramserver:20260101"}
+    names = ("PARAMSERVER_WINDOW_BYTES", "SHARE", "PARAMSERVER_PREFER_AFTER_MS", "ON")
+    assert [server["env"][name] for name in names] == ["268435456", "0.5", "0", "true"]
+    assert (worker["command"], worker["env"]["STEPS"]) == (
+        ["train", "--tokens", "3000000000", "--lr", "0.001"],
+        "2000000",
+    )
+    assert "-mtime +1000000 " in backup["command"][-1]
+
+
+def test_an_upgrade_replaces_the_job_only_if_it_changed(api: Daemons) -> None:
+    release = Release(api, "job")
+    release.upgrade(job={"enabled": True})
+    first = release.objects("job")
+    release.upgrade(job={"enabled": True}, environment={"PARAMSERVER_LEASE_MS": 5000})
+    assert release.objects("job") == first
+    release.upgrade(job={"enabled": True, "steps": 900, "workers": 3}, image={"tag": "next"})
+    worker = release.container("job")
+    assert (worker["image"], worker["env"]["STEPS"], worker["env"]["LOCAL_RANK"]) == ("paramserver:next", "900", "0")
+
+
+def test_names_resolve_in_other_namespaces_and_the_documented_certificates_cover_them(
+    api: Daemons, tmp_path: Path
+) -> None:
+    release = Release(api, "training")
+    release.upgrade()
+    environment = release.container("statefulset")["env"]
+    hosts = [f"paramserver-{node}.paramserver.training.svc" for node in (1, 2, 3)]
+    assert environment["PARAMSERVER_MEMBERS"] == ",".join(f"{at + 1}={host}:7101" for at, host in enumerate(hosts))
+
+    page = (DEPLOY.parent / "docs" / "operate" / "deploy.md").read_text().replace("\\\n", "")
+    create = re.findall(r"^paramserver certs create certs (.*)", page, re.MULTILINE)[0]
+    api.run("paramserver", "certs", "create", str(tmp_path), *shlex.split(create.replace(".default.", ".training.")))
+    for node, host in enumerate(hosts, start=1):
+        name = Path(environment["PARAMSERVER_TLS_CERT"].replace("$(POD_NAME)", f"paramserver-{node}")).name
+        certificate = x509.load_pem_x509_certificate((tmp_path / name).read_bytes())
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        assert host in names.get_values_for_type(x509.DNSName)
+
+
+def test_an_upgrade_keeps_short_names_until_asked(api: Daemons) -> None:
+    release = Release(api, "short")
+    for values, domain in (
+        ({"qualifiedNames": False}, ""),
+        ({"replicas": 3}, ""),
+        ({"qualifiedNames": True}, ".short.svc"),
+    ):
+        release.upgrade(**values)
+        members = release.container("statefulset")["env"]["PARAMSERVER_MEMBERS"]
+        assert members.startswith(f"1=paramserver-1.paramserver{domain}:7101,")

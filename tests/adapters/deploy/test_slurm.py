@@ -1,0 +1,119 @@
+"""deploy/slurm/train.sbatch on a real Slurm cluster, whose four nodes are loopback addresses."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from paramserver.lab.cluster import wait_for
+from tests.adapters.deploy.daemons import DEPLOY, Daemons, daemons
+
+pytestmark = pytest.mark.timeout(300)
+
+NODES = (1, 2, 3, 4)
+CONFIGURATION = """\
+ClusterName=test
+SlurmctldHost={host}(127.0.0.1)
+SlurmUser=root
+AuthInfo=socket={directory}/munge.socket
+StateSaveLocation={directory}/state
+SlurmdSpoolDir={directory}/spool-%n
+SlurmctldPidFile={directory}/slurmctld.pid
+SlurmdPidFile={directory}/slurmd-%n.pid
+SlurmdParameters=config_overrides
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU
+MpiDefault=none
+MailProg=/bin/true
+MessageTimeout=60
+KillOnBadExit=1
+PartitionName=all Nodes=ALL Default=YES State=UP
+"""
+SETTINGS = {
+    "PARAMSERVER_SEGMENT_BYTES": str(4 << 20),
+    "PARAMSERVER_ELECTION_TIMEOUT_MS": "3000",
+    "PARAMSERVER_HEARTBEAT_MS": "200",
+    # Slurm 22.05 and 23.02 need this to pass the job's --cpus-per-task on to srun, as all other versions do.
+    "SRUN_CPUS_PER_TASK": "8",
+}
+
+
+@pytest.fixture(scope="module")
+def slurm() -> Iterator[Daemons]:
+    with daemons() as running:
+        directory = running.directory
+        text = CONFIGURATION.format(host=os.uname().nodename.partition(".")[0], directory=directory)
+        text += "".join(f"NodeName=n{node} NodeAddr=127.0.0.{node} Port={17000 + node} CPUs=8\n" for node in NODES)
+        (directory / "slurm.conf").write_text(text)
+        (directory / "munge.key").write_bytes(os.urandom(128))
+        running.environment["SLURM_CONF"] = str(directory / "slurm.conf")
+        files = [f"--{kind}-file={directory}/munge.{kind}" for kind in ("key", "pid", "seed")]
+        running.start("munged", "munged", "--foreground", "--force", f"--socket={directory}/munge.socket", *files)
+        wait_for((directory / "munge.socket").exists, "munged to listen", 60)
+        running.start("slurmctld", "slurmctld", "-D")
+        for node in NODES:
+            (directory / f"spool-n{node}").mkdir()
+            running.start(f"slurmd-{node}", "slurmd", "-D", "-N", f"n{node}")
+        idle = f"{len(NODES)} idle\n"
+        wait_for(lambda: running.attempt("sinfo", "-h", "-o", "%D %t").stdout == idle, "idle nodes", 120, 0.5)
+        yield running
+
+
+class Job:
+    def __init__(self, slurm: Daemons, data: Path, *command: str, nodes: str = "n[1-3]", **environment: str) -> None:
+        self._slurm = slurm
+        flags = ("--parsable", f"--nodelist={nodes}")
+        script = str(DEPLOY / "slurm" / "train.sbatch")
+        self.id = slurm.run("sbatch", *flags, script, *command, DATA=str(data), **SETTINGS, **environment).strip()
+
+    def output(self) -> str:
+        path = self._slurm.directory / f"slurm-{self.id}.out"
+        return path.read_text() if path.exists() else ""
+
+    def ended(self) -> str:
+        """Wait for the end, and return the final state."""
+
+        def state() -> str | None:
+            found = self._slurm.run("squeue", "-h", "--states=all", "-j", self.id, "-o", "%T").strip()
+            return None if found in ("", "PENDING", "CONFIGURING", "RUNNING", "COMPLETING") else found
+
+        return wait_for(state, "the job to end", 240, 0.5)
+
+    def assert_clean_stop(self) -> None:
+        assert self.output().count("INFO paramserver: stopped") == 3, self.output()
+
+
+def test_default_job_starts_six_workers_with_local_ranks(slurm: Daemons, tmp_path: Path) -> None:
+    report = "echo worker $SLURMD_NODENAME $RANK/$WORLD_SIZE $LOCAL_RANK/$LOCAL_WORLD_SIZE"
+    job = Job(slurm, tmp_path, "sh", "-c", report)
+    assert job.ended() == "COMPLETED", job.output()
+    expected = [f"worker n{rank // 2 + 1} {rank}/6 {rank % 2}/2" for rank in range(6)]
+    assert sorted(re.findall(r"^worker .*", job.output(), re.MULTILINE)) == expected
+    job.assert_clean_stop()
+
+
+def test_a_cancelled_run_resumes_on_other_machines(slurm: Daemons, tmp_path: Path) -> None:
+    settings = {"WORKERS": "1", "PARAMSERVER_DURABILITY": "replicated"}
+    first = Job(slurm, tmp_path, "sh", "-c", "paramserver worker --steps 5 && echo paused && sleep 600", **settings)
+    wait_for(lambda: first.output().count("paused") == 3, "five steps", 240, 0.5)
+    slurm.run("scancel", first.id)
+    assert first.ended() == "CANCELLED"
+    first.assert_clean_stop()
+
+    second = Job(slurm, tmp_path, "paramserver", "worker", "--steps", "10", "--json", nodes="n[2-4]", **settings)
+    assert second.ended() == "COMPLETED", second.output()
+    results = [json.loads(line) for line in second.output().splitlines() if line.startswith("{")]
+    assert [one["first_step"] for one in results] == [5] * 3, results
+    second.assert_clean_stop()
+
+
+def test_more_workers_than_cpus_are_rejected(slurm: Daemons, tmp_path: Path) -> None:
+    job = Job(slurm, tmp_path, "true", WORKERS="9")
+    assert (job.ended(), "--cpus-per-task=9 or more" in job.output()) == ("FAILED", True)
