@@ -153,7 +153,7 @@ bench-diloco: install install-peers install-torchft ## DiLoCo: loss, bytes, kill
 
 .PHONY: bench-recipe
 bench-recipe: install $(TORCH_STAMP) ## The standard PyTorch recipe compared with DDP: losses, kills, step times, tables (about 13 minutes)
-	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS); code=$$?; $(BIN)/python -m tools.tables write && exit $$code
+	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS); code=$$?; $(BIN)/python -m tools.tables write && $(BIN)/python -m benchmarks.charts && exit $$code
 
 .PHONY: bench-check
 bench-check: install ## Whether a ratio of the stored results fell by more than a fifth below benchmarks/baseline.json
