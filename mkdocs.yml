@@ -138,6 +138,7 @@ nav:
       - internals/placement.md
       - internals/divergence.md
       - internals/rounds.md
+      - internals/publishing.md
       - invariants.md
       - formats.md
       - testing.md
