@@ -99,6 +99,7 @@ class Assembly:
         self._unary = unary
         self._members = members
         self._leader_options = leader_options
+        self._lacking = lacking
         self._on_alarm = on_alarm
         self._on_leading = on_leading
         self._spectator = spectator
@@ -219,6 +220,7 @@ class Assembly:
             handle=lambda: self._runtime.groups[group],
             threads=self._threads,
             options=self._leader_options,
+            lacking=self._lacking,
             sum_window=self.sum_window,
             spectator=self._spectator,
             address_of=lambda member: self._address_of(group, member),
