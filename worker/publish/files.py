@@ -22,6 +22,7 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from paramserver.wire.file_names import sibling
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import INDEX, TORCH
 from paramserver.worker.publish.hugging_face import CONFIG, safetensors_file, with_dtype
@@ -140,7 +141,7 @@ def _begins_with(path: Path, header: bytes | memoryview) -> bool:
 
 
 def _replace(path: Path, *pieces: bytes | memoryview) -> None:
-    unfinished = path.with_name(f"{UNFINISHED}.{path.name}")
+    unfinished = sibling(path, prefix=f"{UNFINISHED}.")
     _write_durably(unfinished, *pieces)
     unfinished.replace(path)
     _sync(path.parent)
