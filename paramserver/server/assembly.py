@@ -17,7 +17,7 @@ from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.moved import Told
+from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.catalogue.state import AccessToken, Node
 from paramserver.server.hosting import Folder, Hosting, Peers
 from paramserver.server.observe.counters import Counters

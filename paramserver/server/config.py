@@ -17,7 +17,7 @@ from paramserver.consensus.core.raft.config import RaftConfig
 from paramserver.consensus.runtime.options import RuntimeOptions, default_raft
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.server.catalogue.bootstrap import GROUPS_MAX, NODES_MAX
-from paramserver.server.catalogue.leases import LEASE_MS
+from paramserver.server.catalogue.ranks.leases import LEASE_MS
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.tls import Tls

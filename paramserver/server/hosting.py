@@ -18,7 +18,7 @@ from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import CreateOutcome, DeleteOutcome, GroupListener, Refused, StateMachine
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.placement import Members
+from paramserver.server.catalogue.placement.records import Members
 from paramserver.server.catalogue.state import AccessToken, Node, NodeState
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups, Hosted

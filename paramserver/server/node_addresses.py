@@ -8,7 +8,7 @@ from __future__ import annotations
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.storage.identity import NodeIdentity
 from paramserver.consensus.transport.grpc.introduction import Introductions
-from paramserver.server.catalogue.moved import Told
+from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.rpc.groups import Groups
 
 

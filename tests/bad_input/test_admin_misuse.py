@@ -12,7 +12,7 @@ import pytest
 
 from paramserver.consensus.core.interface import Configuration, Home
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.server.catalogue.administration import (
+from paramserver.server.catalogue.placement.administration import (
     AddNode,
     Administration,
     AdminRequest,

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.server.catalogue.mismatch import mismatch
+from paramserver.server.catalogue.models.mismatch import mismatch
 from paramserver.wire.optimizers import sgd
 from paramserver.wire.spec import ModelSpec, TensorSpec
 from paramserver.worker import errors

@@ -2,8 +2,8 @@
 
 import pytest
 
-from paramserver.server.catalogue import publishing
 from paramserver.server.catalogue.commands import PublishVersion
+from paramserver.server.catalogue.publishing import versions
 from paramserver.server.catalogue.state import PublishedVersion
 
 NAME = "delta_of_another_version"
@@ -14,9 +14,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    kept = publishing._kept
+    kept = versions._kept
 
     def with_gaps(published: tuple[PublishedVersion, ...], command: PublishVersion) -> tuple[PublishedVersion, ...]:
         return tuple(one for one in kept(published, command) if one.weights or one.delta)
 
-    monkeypatch.setattr(publishing, "_kept", with_gaps)
+    monkeypatch.setattr(versions, "_kept", with_gaps)

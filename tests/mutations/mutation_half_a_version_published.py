@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.catalogue.lifecycle import Lifecycle
+from paramserver.server.catalogue.models.lifecycle import Lifecycle
 
 NAME = "half_a_version_published"
 HAZARD = "37: in the form of weights that are published before all of them have come (P1)"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.catalogue import rounds
+from paramserver.server.catalogue.rounds import coordinator
 from paramserver.wire.block_runs import Runs
 
 NAME = "list_of_rounds_forgets_blocks"
@@ -16,4 +16,4 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def nothing(blocks: set[int]) -> Runs:
         return ()
 
-    monkeypatch.setattr(rounds, "runs_of", nothing)
+    monkeypatch.setattr(coordinator, "runs_of", nothing)

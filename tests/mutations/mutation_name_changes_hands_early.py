@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from paramserver.server.catalogue import models
+from paramserver.server.catalogue.models import table
 from paramserver.server.catalogue.state import Model
 
 NAME = "name_changes_hands_early"
@@ -18,4 +18,4 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def newest(found: Iterable[Model], name: str) -> Model | None:
         return max((one for one in found if one.spec.name == name), key=lambda one: one.generation, default=None)
 
-    monkeypatch.setattr(models, "named", newest)
+    monkeypatch.setattr(table, "named", newest)

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.catalogue import publishing
 from paramserver.server.catalogue.commands import RollBack
+from paramserver.server.catalogue.publishing import versions
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Model, SessionId
 
@@ -20,7 +20,7 @@ CAUGHT_BY = [
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def alone(_: Iterable[Model], model: Model, command: RollBack, session: SessionId) -> tuple[Model, ...] | Answer:
-        rolled = publishing.roll_back(model, command, session)
+        rolled = versions.roll_back(model, command, session)
         return rolled if isinstance(rolled, Answer) else (replace(model, published=rolled),)
 
-    monkeypatch.setattr(publishing, "roll_back_together", alone)
+    monkeypatch.setattr(versions, "roll_back_together", alone)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.catalogue import publishing
+from paramserver.server.catalogue.publishing import versions
 
 NAME = "publisher_without_lease"
 HAZARD = "41: first half, in the form of a publisher that is taken for the one that came after it (P3)"
@@ -12,4 +12,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publishing, "_fenced", lambda *_: None)
+    monkeypatch.setattr(versions, "_fenced", lambda *_: None)

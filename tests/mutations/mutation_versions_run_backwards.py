@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.catalogue import publishing
 from paramserver.server.catalogue.commands import PublishVersion
+from paramserver.server.catalogue.publishing import versions
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Model, PublishedVersion
 
@@ -16,7 +16,7 @@ CAUGHT_BY = ["tests/unit/catalogue/test_catalogue_publishing.py::test_versions_o
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    publish = publishing.publish
+    publish = versions.publish
 
     def any_version(
         model: Model, weights: Any, delta: Any, later: Any, command: PublishVersion, *others: Any
@@ -24,4 +24,4 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
         made = publish(replace(model, published=()), weights, delta, later, command, *others)
         return made if isinstance(made, Answer) else (*model.published, *made)[-command.keep :]
 
-    monkeypatch.setattr(publishing, "publish", any_version)
+    monkeypatch.setattr(versions, "publish", any_version)

@@ -39,7 +39,7 @@ from paramserver.lab.simulation.server import SimulatedServer
 from paramserver.lab.simulation.worker import SimulatedWorker
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.placement import Move
+from paramserver.server.catalogue.placement.records import Move
 from paramserver.server.catalogue.state import Model
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions

@@ -14,7 +14,8 @@ from google.protobuf.message import DecodeError
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Payload
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.placement import (
+from paramserver.server.catalogue.models.sharding import Rule
+from paramserver.server.catalogue.placement.records import (
     LeftoverDeleted,
     MoveAdvanced,
     MoveEnded,
@@ -22,9 +23,8 @@ from paramserver.server.catalogue.placement import (
     PlacementCommand,
     Reshape,
 )
-from paramserver.server.catalogue.sharding import Rule
 from paramserver.server.catalogue.state import AccessToken, Member, Node, PinStage, RateStage, Round, SessionId
-from paramserver.server.catalogue.tokens import RevokeToken
+from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.messages import fill, read
 from paramserver.server.shard.commands import Loaded
 from paramserver.v1 import paramserver_pb2 as pb

@@ -3,7 +3,7 @@
 Owns what exists only while this node leads group 0: the reconciler, the administration and the lease clock. `leading`
 creates them; `deposed` ends them and sends every waiting client to the new leader. Invariants: nothing is answered
 before it is committed, and what data groups must know, not before all of them have applied it; leases end by command
-only. Runs on the host's event loop. Requests about models are in `lifecycle.py` and `changes.py`. Must not know: gRPC,
+only. Runs on the host's event loop. Requests about models are in `models/`. Must not know: gRPC,
 weights.
 """
 
@@ -20,8 +20,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, Committed, Outcome, Refused
 from paramserver.server.catalogue import commands
-from paramserver.server.catalogue.administration import Administration, AdminRequest, DrainNode, TransferTo
-from paramserver.server.catalogue.changes import Changes
+from paramserver.server.catalogue.backups.cuts import Cut, Cuts
 from paramserver.server.catalogue.commands import (
     ClaimRank,
     ClientCommand,
@@ -35,20 +34,21 @@ from paramserver.server.catalogue.commands import (
     ShardDeleted,
     TakeCut,
 )
-from paramserver.server.catalogue.cuts import Cut, Cuts
-from paramserver.server.catalogue.leases import LEASE_MS, LeaseClock, LeaseKey
-from paramserver.server.catalogue.lifecycle import Lifecycle
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.moved import Told, find
-from paramserver.server.catalogue.observations import NodeClient, Survey
-from paramserver.server.catalogue.placement import Reshape
-from paramserver.server.catalogue.planning import Plan
+from paramserver.server.catalogue.models.changes import Changes
+from paramserver.server.catalogue.models.lifecycle import Lifecycle
+from paramserver.server.catalogue.placement.administration import Administration, AdminRequest, DrainNode, TransferTo
+from paramserver.server.catalogue.placement.moved import Told, find
+from paramserver.server.catalogue.placement.observations import NodeClient, Survey
+from paramserver.server.catalogue.placement.planning import Plan
+from paramserver.server.catalogue.placement.records import Reshape
+from paramserver.server.catalogue.placement.replica_moves import Mover
+from paramserver.server.catalogue.ranks.leases import LEASE_MS, LeaseClock, LeaseKey
 from paramserver.server.catalogue.reconciler import Execute, Report, ShardReconciler
-from paramserver.server.catalogue.replica_moves import Mover
-from paramserver.server.catalogue.rounds import Rounds
+from paramserver.server.catalogue.rounds.coordinator import Rounds
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied, Session
 from paramserver.server.catalogue.state import AccessToken, Model, ModelId, Node, SessionId
-from paramserver.server.catalogue.tokens import RevokeToken
+from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.known_answers import CUT
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.protos import View

@@ -14,8 +14,8 @@ from dataclasses import replace
 from typing import TypeVar
 
 from paramserver.consensus.core.interface import Entry, GroupId, NodeId, Payload
-from paramserver.server.catalogue import history, pins, publishing, rates, rosters, sharding, snapshots
-from paramserver.server.catalogue import models as table
+from paramserver.server.catalogue import snapshots
+from paramserver.server.catalogue.backups import history, pins
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.commands import (
     BadCommand,
@@ -46,7 +46,8 @@ from paramserver.server.catalogue.commands import (
     TakeCut,
     decode,
 )
-from paramserver.server.catalogue.placement import (
+from paramserver.server.catalogue.models import rates, sharding, table
+from paramserver.server.catalogue.placement.records import (
     LeftoverDeleted,
     MoveAdvanced,
     MoveEnded,
@@ -57,6 +58,8 @@ from paramserver.server.catalogue.placement import (
     register,
     reshape,
 )
+from paramserver.server.catalogue.publishing import versions
+from paramserver.server.catalogue.rounds import rosters
 from paramserver.server.catalogue.sessions import Answer, Session, Sessions, refusal
 from paramserver.server.catalogue.state import (
     AccessToken,
@@ -68,7 +71,7 @@ from paramserver.server.catalogue.state import (
     Node,
     SessionId,
 )
-from paramserver.server.catalogue.tokens import RevokeToken, change
+from paramserver.server.catalogue.tokens.records import RevokeToken, change
 from paramserver.wire.errors import Reason
 from paramserver.wire.protos import View, shared_spec_proto
 from paramserver.wire.spec import Mode
@@ -319,7 +322,7 @@ class CatalogueMachine:
         model = self._find(command.model, command.generation)
         if isinstance(model, Answer):
             return model
-        if (whole := publishing.whole_of(self.models.values(), model)) is not None:
+        if (whole := versions.whole_of(self.models.values(), model)) is not None:
             return refusal(Reason.INVALID, f"model {model.spec.name!r} is a version of {whole.spec.name!r}")
         answer = table.delete(model, command, session)
         if answer.ok:
@@ -334,7 +337,7 @@ class CatalogueMachine:
         sharding.add(self._held, model, sign=-1)
         if model.spec.mode is Mode.PUBLISHED:
             self._remove_versions(number for one in model.published for number in one.models)
-            self._remove_versions(publishing.staged(self.models.values(), model))
+            self._remove_versions(versions.staged(self.models.values(), model))
 
     def _remove_versions(self, weights: Iterable[ModelId]) -> None:
         for number in list(weights):
@@ -406,7 +409,7 @@ class CatalogueMachine:
         if lease.held and lease.session != session:
             return refusal(Reason.RANK_TAKEN, f"rank {command.rank} is held", holder=lease.session, value=lease.epoch)
         if model.spec.mode is Mode.PUBLISHED:  # what the publisher before was sending goes (P3 one-publisher)
-            self._remove_versions(publishing.staged(self.models.values(), model))
+            self._remove_versions(versions.staged(self.models.values(), model))
         taken = Lease(epoch=lease.epoch + 1, session=session, held=True)
         epochs = _with(model.view.lease_epochs, command.rank, taken.epoch)
         view = View(model.view.number + 1, model.view.first_step, epochs)
@@ -498,8 +501,8 @@ class CatalogueMachine:
         later = self._find(command.later_whole) if command.later_whole else None
         if isinstance(later, Answer):
             return later
-        related = publishing.relatives(self.models.values(), model) if command.parts or command.of_whole else {}
-        published = publishing.publish(model, weights, delta, later, command, session, related)
+        related = versions.relatives(self.models.values(), model) if command.parts or command.of_whole else {}
+        published = versions.publish(model, weights, delta, later, command, session, related)
         if isinstance(published, Answer):
             return published
         sent = ((weights, command.weights_epoch), (delta, command.delta_epoch), (later, command.later_epoch))
@@ -516,15 +519,15 @@ class CatalogueMachine:
         if isinstance(model, Answer):
             return model
         if command.discard or command.together:
-            related = publishing.relatives(self.models.values(), model)
+            related = versions.relatives(self.models.values(), model)
             if command.discard:
-                changed = publishing.discard_parts(related, model, command, session)
+                changed = versions.discard_parts(related, model, command, session)
             else:
-                changed = publishing.roll_back_together(related.values(), model, command, session)
+                changed = versions.roll_back_together(related.values(), model, command, session)
             if isinstance(changed, Answer):
                 return changed
         else:  # as servers did that knew nothing of parts: the log may be theirs
-            published = publishing.roll_back(model, command, session)
+            published = versions.roll_back(model, command, session)
             if isinstance(published, Answer):
                 return published
             changed = (replace(model, published=published),)

@@ -7,7 +7,15 @@ from collections.abc import Iterable
 
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import GroupId
-from paramserver.server.catalogue.placement import Leftover, Members, Move, Placement, Reshape, Stage, WantedMove
+from paramserver.server.catalogue.placement.records import (
+    Leftover,
+    Members,
+    Move,
+    Placement,
+    Reshape,
+    Stage,
+    WantedMove,
+)
 from paramserver.server.catalogue.state import (
     AccessToken,
     Lease,

@@ -13,7 +13,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.consensus.storage.errors import UnknownFormat
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.placement import Leftover, Members, Move, Placement
+from paramserver.server.catalogue.placement.records import Leftover, Members, Move, Placement
 from paramserver.server.catalogue.sessions import Answer, Session
 from paramserver.server.catalogue.state import (
     AccessToken,

@@ -14,8 +14,8 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.commands import PublishVersion, RollBack
 from paramserver.server.catalogue.leader import CatalogueLeader
-from paramserver.server.catalogue.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import Member, Model, Node, Role
 from paramserver.server.messages import read

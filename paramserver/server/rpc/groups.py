@@ -17,7 +17,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Outcome
-from paramserver.server.catalogue.placement import FIRST_REPLICA, Members
+from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Members
 from paramserver.server.catalogue.state import Node, NodeState
 from paramserver.server.rpc.futures import result_of
 from paramserver.wire.checksum import crc32c

@@ -13,8 +13,8 @@ from dataclasses import replace
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.observations import ObservedGroup, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement import Placement
+from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
+from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import ModelId, Node, NodeState
 from paramserver.server.rpc.execute import SERVICE
 from paramserver.server.rpc.groups import Groups

@@ -9,7 +9,9 @@ from __future__ import annotations
 import hashlib
 
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.administration import (
+from paramserver.server.catalogue.leader import CatalogueLeader
+from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.placement.administration import (
     AddNode,
     AdminRequest,
     CancelMove,
@@ -19,9 +21,7 @@ from paramserver.server.catalogue.administration import (
     ReplaceNode,
     TransferTo,
 )
-from paramserver.server.catalogue.leader import CatalogueLeader
-from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.observations import ObservedGroup
+from paramserver.server.catalogue.placement.observations import ObservedGroup
 from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.config import split_address
 from paramserver.server.rpc.calls import Context

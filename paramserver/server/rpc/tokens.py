@@ -11,7 +11,7 @@ from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import AccessToken, Role
-from paramserver.server.catalogue.tokens import TOKENS_MAX, RevokeToken
+from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
 from paramserver.server.security.clock import ClusterClock

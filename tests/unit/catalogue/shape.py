@@ -13,9 +13,9 @@ from paramserver.server.catalogue import commands
 from paramserver.server.catalogue.bootstrap import layout
 from paramserver.server.catalogue.commands import Command, Envelope, OpenSession, RegisterNode
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.observations import ObservedGroup, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement import FIRST_REPLICA, Placement, Reshape
-from paramserver.server.catalogue.replica_moves import Mover
+from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
+from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Placement, Reshape
+from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Node, NodeState
 from paramserver.wire.checksum import crc32c

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.catalogue import cuts, pins
+from paramserver.server.catalogue.backups import cuts, pins
 from paramserver.server.catalogue.commands import Envelope, PinModel, TakeCut, decode, encode
-from paramserver.server.catalogue.leases import PIN_LIFE_MS, LeaseClock
+from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS, LeaseClock
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Pin, PinStage

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.server.catalogue.backups.history import restore
 from paramserver.server.catalogue.commands import Envelope, RestoreHistory, decode, encode
-from paramserver.server.catalogue.history import restore
-from paramserver.server.catalogue.rosters import set_roster
+from paramserver.server.catalogue.rounds.rosters import set_roster
 from paramserver.server.catalogue.state import Member, PublishedVersion, Round
 from paramserver.wire.errors import Reason
 from paramserver.wire.spec import Mode

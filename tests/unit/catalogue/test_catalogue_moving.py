@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from paramserver.server.catalogue import planning, replica_moves
-from paramserver.server.catalogue.placement import FIRST_REPLICA, Reshape, WantedMove
+from paramserver.server.catalogue.placement import planning, replica_moves
+from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeState
 from paramserver.wire.errors import Reason, Refusal
 from tests.unit.catalogue.shape import FakeCluster, uuid

@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
-from paramserver.server.catalogue import pins, snapshots
+from paramserver.server.catalogue import snapshots
+from paramserver.server.catalogue.backups import pins
 from paramserver.server.catalogue.commands import Envelope, PinAdvanced, PinModel, ReleasePin, decode, encode
-from paramserver.server.catalogue.leases import PIN_LIFE_MS
+from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import Model, PinStage
 from paramserver.server.shard.commands import HoldShard, PinShard, Small, UnpinShard

@@ -22,7 +22,7 @@ from paramserver.server.catalogue.commands import (
     encode,
 )
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.publishing import _kept, available
+from paramserver.server.catalogue.publishing.versions import _kept, available
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import Model, PublishedVersion

@@ -8,8 +8,9 @@ import math
 
 import pytest
 
-from paramserver.server.catalogue import rates, snapshots
+from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.commands import ChangeRate, Envelope, RateAdvanced, decode, encode
+from paramserver.server.catalogue.models import rates
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import Model, RateChange, RateStage
 from paramserver.server.shard.commands import HoldShard, SetRate, Small

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from paramserver.server.catalogue.commands import Envelope, SetRoster, decode, encode
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.readiness import Readiness
-from paramserver.server.catalogue.rosters import set_roster
+from paramserver.server.catalogue.rounds.readiness import Readiness
+from paramserver.server.catalogue.rounds.rosters import set_roster
 from paramserver.server.catalogue.state import Lease, Member, Model, Round, Shard
 from paramserver.wire.errors import Reason
 from paramserver.wire.optimizers import Sgd

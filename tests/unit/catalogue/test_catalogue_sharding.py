@@ -11,7 +11,7 @@ from paramserver.consensus.core.interface import Entry, EntryKind
 from paramserver.server.catalogue import commands
 from paramserver.server.catalogue.commands import BadCommand, CreateModel, Envelope
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.sharding import Rule, loads, place, shard_bytes
+from paramserver.server.catalogue.models.sharding import Rule, loads, place, shard_bytes
 from paramserver.server.catalogue.state import Model, Shard
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.checksum import crc32c

@@ -2,11 +2,12 @@
 
 from pathlib import Path
 
-from paramserver.server.catalogue import commands, protos, snapshots, tokens
+from paramserver.server.catalogue import commands, protos, snapshots
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.placement import Placement
+from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import AccessToken, Role
-from paramserver.server.catalogue.tokens import TOKENS_MAX, RevokeToken, change
+from paramserver.server.catalogue.tokens import records
+from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken, change
 from paramserver.wire.errors import Reason
 
 ADMIN = AccessToken("aa", bytes(range(32)), Role.ADMIN)
@@ -33,10 +34,10 @@ def test_each_change_is_told_to_every_node_and_made_once() -> None:
     placement = with_both()
     assert placement.directory == Placement().directory + 2
     assert [protos.to_token(one) for one in protos.from_directory(placement).tokens] == [ADMIN, WORKER]
-    assert change(placement, ADMIN) == (placement, tokens.Answer(ok=True))
+    assert change(placement, ADMIN) == (placement, records.Answer(ok=True))
     left, answer = change(placement, RevokeToken("aa"))
     assert (answer.ok, list(left.tokens), left.directory) == (True, ["bb"], placement.directory + 1)
-    assert change(left, RevokeToken("aa")) == (left, tokens.Answer(ok=True))
+    assert change(left, RevokeToken("aa")) == (left, records.Answer(ok=True))
 
 
 def test_what_is_no_token_changes_nothing() -> None:

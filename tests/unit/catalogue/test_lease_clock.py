@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.catalogue.commands import ExpireLease
-from paramserver.server.catalogue.leases import LeaseClock, LeaseKey
+from paramserver.server.catalogue.ranks.leases import LeaseClock, LeaseKey
 from paramserver.server.catalogue.state import InitializationLease, Lease, Model, Shard
 from paramserver.wire.optimizers import Sgd
 from paramserver.wire.protos import View

@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import pytest
 
-from paramserver.server.catalogue.placement import Placement
+from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import AccessToken, Role
-from paramserver.server.catalogue.tokens import TOKENS_MAX, RevokeToken, change
+from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken, change
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.security import gate, tokens
 from paramserver.v1 import paramserver_pb2 as pb

@@ -21,10 +21,10 @@ from paramserver.server.catalogue.commands import (
     PublishVersion,
     RollBack,
 )
-from paramserver.server.catalogue.leases import LeaseKey
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.mismatch import mismatch
-from paramserver.server.catalogue.models import load_problems
+from paramserver.server.catalogue.models.mismatch import mismatch
+from paramserver.server.catalogue.models.table import load_problems
+from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
 from paramserver.server.catalogue.state import Model, ModelId

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.server.catalogue.placement import Placement
+from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import AccessToken
 from paramserver.wire.errors import Reason

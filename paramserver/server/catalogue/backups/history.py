@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any
 
 from paramserver.server.catalogue.commands import RestoreHistory
-from paramserver.server.catalogue.rosters import ROUNDS_KEPT
+from paramserver.server.catalogue.rounds.rosters import ROUNDS_KEPT
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import Model
 from paramserver.wire.errors import Reason

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import SetRoster
-from paramserver.server.catalogue.rosters import next_round, stands_still
+from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.state import Member, Model, ModelId
 
 SILENT_MS_MIN = 500

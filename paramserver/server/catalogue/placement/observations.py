@@ -13,7 +13,7 @@ from typing import Protocol
 from paramserver.consensus.core.configuration import members_of, next_replica_of, node_of
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
-from paramserver.server.catalogue.placement import FIRST_REPLICA, Placement
+from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Placement
 from paramserver.server.catalogue.state import ModelId, Node
 
 

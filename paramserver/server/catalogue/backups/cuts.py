@@ -20,7 +20,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.server.catalogue.commands import PinModel, TakeCut
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.observations import NodeClient, ObservedGroup
+from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.state import AccessToken, Model, ModelId, PinStage, SessionId
 from paramserver.wire.errors import Reason, Refusal

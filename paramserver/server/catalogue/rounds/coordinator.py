@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import SetRoster
-from paramserver.server.catalogue.readiness import Readiness, Standing
-from paramserver.server.catalogue.rosters import next_round, stands_still
+from paramserver.server.catalogue.rounds.readiness import Readiness, Standing
+from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import Member, Model, ModelId, Round
 from paramserver.server.shard.commands import HoldShard, SetView

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from paramserver.consensus.core.interface import GroupId, Home, NodeId, ReplicaId
-from paramserver.server.catalogue.observations import NodeClient, ObservedGroup
-from paramserver.server.catalogue.placement import (
+from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
+from paramserver.server.catalogue.placement.records import (
     Leftover,
     LeftoverDeleted,
     Members,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from paramserver.server.catalogue.commands import ChangeRate, PinModel, ReleasePin
-from paramserver.server.catalogue.leases import LeaseKey
+from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import Model, ModelId, Pin, PinStage, RateChange, RateStage

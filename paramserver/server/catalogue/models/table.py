@@ -14,9 +14,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from paramserver.consensus.core.interface import GroupId
-from paramserver.server.catalogue import sharding
 from paramserver.server.catalogue.commands import CreateModel, DeleteModel, LoadModel
-from paramserver.server.catalogue.rates import RATES_KEPT
+from paramserver.server.catalogue.models import sharding
+from paramserver.server.catalogue.models.rates import RATES_KEPT
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import (
     FIRST_GENERATION,

@@ -13,12 +13,12 @@ from typing import TypeAlias
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.server.catalogue import planning
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.observations import NodeClient, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement import FIRST_REPLICA, Reshape
-from paramserver.server.catalogue.planning import Plan
-from paramserver.server.catalogue.replica_moves import Mover
+from paramserver.server.catalogue.placement import planning
+from paramserver.server.catalogue.placement.observations import NodeClient, Survey, UnregisteredNode
+from paramserver.server.catalogue.placement.planning import Plan
+from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Reshape
+from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Node
 from paramserver.wire.errors import Reason, Refusal, invalid

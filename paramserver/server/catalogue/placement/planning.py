@@ -14,8 +14,8 @@ from dataclasses import replace
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
-from paramserver.server.catalogue.observations import ObservedGroup, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement import Placement, Reshape, WantedMove
+from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
+from paramserver.server.catalogue.placement.records import Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import Node, NodeState
 from paramserver.wire.errors import Reason, Refusal
 

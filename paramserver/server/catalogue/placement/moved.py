@@ -12,8 +12,8 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from paramserver.consensus.core.interface import NodeId
-from paramserver.server.catalogue.observations import NodeClient
-from paramserver.server.catalogue.placement import Reshape
+from paramserver.server.catalogue.placement.observations import NodeClient
+from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.state import Node, NodeState
 from paramserver.wire.errors import Refusal
 

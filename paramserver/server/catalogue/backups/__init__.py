@@ -1,0 +1,1 @@
+"""Pinned versions for checkpoints and backups, and the history of restored models."""

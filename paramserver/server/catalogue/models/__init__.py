@@ -1,0 +1,1 @@
+"""Creating, loading, sharding and deleting models, and changing their learning rate."""

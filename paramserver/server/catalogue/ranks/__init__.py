@@ -1,0 +1,1 @@
+"""The leases by which workers hold ranks, initialization and pins."""

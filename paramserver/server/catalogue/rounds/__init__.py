@@ -1,0 +1,1 @@
+"""Elastic training: which members take part in each round."""
