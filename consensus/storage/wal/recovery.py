@@ -100,6 +100,8 @@ class Reader:
         self._identity = identity
         self._out = Recovered()
         self._stray = Evidence()
+        self._scanned: dict[int, Evidence] = {}
+        """The evidence in files that were searched for a head without success, so that they are read only once."""
         self._node = 0
         self._lost_at = ""
         """Place of the last unreadable batch, if no table was read since."""
@@ -108,9 +110,12 @@ class Reader:
         out = self._out
         numbers = segment_numbers(self._filesystem, self._directory)
         out.next_segment = max(numbers, default=0) + 1
-        newest = self._newest(numbers)
+        heads = [head for head in map(self._head, numbers) if head is not None]
+        newest = self._newest(heads)
         listed = newest.head.segments if newest is not None else ()
-        self._gather(set(numbers) - {row.number for row in listed} - {newest.number if newest is not None else 0})
+        # A segment that was begun before the newest one holds no evidence about later batches.
+        older = {head.number for head in heads if newest is not None and head.batch <= newest.batch}
+        self._gather(set(numbers) - {row.number for row in listed} - older)
         if newest is None:
             out.unused = numbers
             self._judge_headless()
@@ -131,10 +136,9 @@ class Reader:
 
     # --- finding the newest segment ------------------------------------------------------------------------------
 
-    def _newest(self, numbers: list[int]) -> _Newest | None:
+    def _newest(self, heads: list[_Newest]) -> _Newest | None:
         """The segment whose first batch has the highest number, among those with a valid first batch. The numbers of
         the files don't tell, because a spare file may be used after one with a higher number."""
-        heads = [head for head in map(self._head, numbers) if head is not None]
         for found in sorted(heads, key=lambda head: head.batch, reverse=True):
             data = self._load(found.number)
             whole = isinstance(self._next(data, 0, found.number, found.batch), Batch)
@@ -153,8 +157,10 @@ class Reader:
             file.close()
         if header is None or header.kind is not Kind.HEAD or crc32c(payload) != header.crc:
             data = self._load(number)
-            header = next((each for each in find_headers(data, 0, number) if _is_head(data, each)), None)
+            headers = list(find_headers(data, 0, number))
+            header = next((each for each in headers if _is_head(data, each)), None)
             if header is None:
+                self._scanned[number] = gather_evidence(data, 0, number) if headers else Evidence()
                 return None
             payload = data[header.payload_offset : header.end]
         try:
@@ -177,7 +183,7 @@ class Reader:
         """Look for evidence of durable batches in files that do not belong to the log: spares, recycled and torn
         ones."""
         for number in sorted(numbers):
-            evidence = gather_evidence(self._load(number), 0, number)
+            evidence = self._scanned.get(number) or gather_evidence(self._load(number), 0, number)
             self._stray = Evidence(
                 durable=max(self._stray.durable, evidence.durable), batch=max(self._stray.batch, evidence.batch)
             )
