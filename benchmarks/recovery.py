@@ -1,0 +1,170 @@
+"""Recovery after killing all servers, backup and restore, for one large model with Adam.
+
+    python -m benchmarks.recovery --out benchmarks/results/recovery.json
+
+Three servers with default settings and one worker run on this machine. docs/benchmarks/recovery.md has the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import tempfile
+import time
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+import paramserver
+from benchmarks.common import machine, markdown, results
+from paramserver.lab import usage
+from paramserver.lab.cluster import Cluster
+
+TIMEOUT_S = 600.0
+READ_BYTES = 4 << 20
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model-mb", default=500, type=int, help="size of the weights [500]")
+    parser.add_argument("--kills", default=2, type=int, help="how often all servers are killed [2]")
+    parser.add_argument("--steps", default=3, type=int, help="training steps before each kill [3]")
+    parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
+    options = parser.parse_args()
+    began_s = time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="paramserver-backup-") as directory:
+        found = measure(options.model_mb, options.kills, options.steps, Path(directory))
+    results.write(
+        {
+            "benchmark": "recovery",
+            "command": machine.command("recovery"),
+            "machine": machine.machine(),
+            "versions": machine.versions(),
+            "replicas": 3,
+            "durability": "fsync",
+            "model_mb": options.model_mb,
+            "ratios": {
+                "recovery_to_read": round(statistics.median(k["recovery_s"] / k["read_s"] for k in found["kills"]), 2),
+                "longest_step_during_backup_to_median": round(found["backup_step_s_max"] / found["step_s"], 2),
+            },
+            **found,
+            "wall_s": round(time.monotonic() - began_s),
+        },
+        options.out,
+    )
+
+
+def measure(model_mb: int, kills: int, steps: int, backup: Path) -> dict[str, Any]:
+    gradient = {"w": np.random.default_rng(1).standard_normal(model_mb * 250_000, np.float32)}
+    with Cluster() as cluster, paramserver.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
+        model = client.model("large", gradient, optimizer=paramserver.adam(), ranks=1, rank=0, initial=gradient)
+        weights = model.buffer()
+
+        def step() -> float:
+            began_s = time.monotonic()
+            model.push_pull(gradient, out=weights).result()
+            return time.monotonic() - began_s
+
+        usual, recoveries = [], []
+        for _ in range(kills):
+            usual += [step() for _ in range(steps)]
+            recovery = kill_all(cluster)
+            began_s = time.monotonic()
+            for node in cluster.servers:
+                cluster.start_server(node, wait=False)
+            model.pull(out=weights)
+            recovery["recovery_s"] = time.monotonic() - began_s
+            recovery["recovery_cpu_s"] = usage.cpu_s(server.pid for server in cluster.servers.values())
+            recovery["first_step_s"] = step()
+            recoveries.append({name: round(value, 3) for name, value in recovery.items()})
+        with ThreadPoolExecutor(1) as thread:
+            creating = thread.submit(timed_command, cluster, "backup", "create", str(backup))
+            during = [step()]
+            while not creating.done():
+                during.append(step())
+        model.close()
+    with Cluster() as cluster:
+        restore_s = timed_command(cluster, "backup", "restore", str(backup))
+    return {
+        "step_s": round(statistics.median(usual), 3),
+        "step_s_max": round(max(usual), 3),
+        "steps": len(usual),
+        "kills": recoveries,
+        "backup_s": round(creating.result(), 2),
+        "backup_mb": round(sum(file.stat().st_size for file in backup.iterdir()) / 1e6),
+        "backup_step_s_max": round(max(during), 3),
+        "backup_steps": len(during),
+        "restore_s": round(restore_s, 2),
+    }
+
+
+def kill_all(cluster: Cluster) -> dict[str, float]:
+    """Kill the servers and time a read of their data directories. None of the data stays in the page cache."""
+    for node in cluster.servers:
+        cluster.kill(node)
+    directories = [[one for one in cluster.data_folder(node).rglob("*") if one.is_file()] for node in cluster.servers]
+    files = [file for directory in directories for file in directory]
+    evict(files)
+    began_s = time.monotonic()
+    with ThreadPoolExecutor(len(directories)) as threads:
+        size = sum(threads.map(read, directories))
+    read_s = time.monotonic() - began_s
+    evict(files)
+    return {"data_mb": round(size / 1e6), "read_s": read_s}
+
+
+def read(files: Iterable[Path]) -> int:
+    buffer, size = bytearray(READ_BYTES), 0
+    for path in files:
+        with path.open("rb", buffering=0) as file:
+            while count := file.readinto(buffer):
+                size += count
+    return size
+
+
+def evict(files: Iterable[Path]) -> None:
+    for path in files:
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def timed_command(cluster: Cluster, *words: str) -> float:
+    began_s = time.monotonic()
+    done = cluster.command(*words, timeout_s=TIMEOUT_S)
+    if done.returncode:
+        raise SystemExit(f"paramserver {' '.join(words)} exited with {done.returncode}: {done.stderr}")
+    return time.monotonic() - began_s
+
+
+def table(result: dict[str, Any]) -> str:
+    """The tables of docs/benchmarks/recovery.md."""
+    kills = [
+        (
+            number,
+            one["data_mb"],
+            one["read_s"],
+            one["recovery_s"],
+            one["recovery_s"] / one["read_s"],
+            one["first_step_s"],
+        )
+        for number, one in enumerate(result["kills"], start=1)
+    ]
+    head = ("Kill", "Data directories (MB)", "Read (s)", "Recovery (s)", "Recovery / read", "Next step (s)")
+    others = [
+        (f"Step, median of {result['steps']}", result["step_s"]),
+        (f"Step, longest of {result['steps']}", result["step_s_max"]),
+        (f"Step during the backup, longest of {result['backup_steps']}", result["backup_step_s_max"]),
+        (f"`backup create` during training ({result['backup_mb']} MB)", result["backup_s"]),
+        ("`backup restore` into three new servers", result["restore_s"]),
+    ]
+    lines = [f"Model: {result['model_mb']} MB of fp32 weights.", "", *markdown.grid(head, kills), ""]
+    return markdown.sourced([*lines, *markdown.grid(("Operation", "Seconds"), others)], result)
+
+
+if __name__ == "__main__":
+    main()
