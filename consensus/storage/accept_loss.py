@@ -44,16 +44,16 @@ def held(filesystem: FileSystem, folder: str, identity: Identity, group: GroupId
     found = log.groups.get(group)
     if found is None:
         known = ", ".join(map(str, sorted(log.groups))) or "none"
-        raise NoSuchGroup(f"this folder's log holds no replica of group {group}; it holds {known}")
+        raise NoSuchGroup(f"this directory has no replica of group {group}; it has groups {known}")
     if doubt := clean_shutdown.possible_loss(filesystem, folder):
         found.mark_forgetful(doubt)
     if Mark.HARD_STATE_LOST in found.marks:
         raise LossRefused(
-            f"the term and the vote of group {group}'s replica may be lost, too: it could vote twice, and never takes "
-            "part again under its id; replace the node (paramserver node replace)"
+            f"group {group}'s replica may also have lost its term and vote, so it could vote twice and cannot rejoin; "
+            "replace the node (paramserver node replace)"
         )
     if Mark.FORGETFUL not in found.marks:
-        raise LossRefused(f"group {group}'s replica in this folder is not forgetful: it lost nothing, and votes")
+        raise LossRefused(f"group {group}'s replica in this directory is not forgetful: it lost nothing and can vote")
     entries, snapshot = found.prefix(), found.snapshot
     if snapshot is not None:
         _check_snapshot(filesystem, folder, group, snapshot)
@@ -86,7 +86,7 @@ def accept_loss(
     found = held(filesystem, folder, identity, group)
     if keep_up_to != found.last_index:
         raise LossRefused(
-            f"group {group}'s replica in this folder holds everything up to index {found.last_index}, not {keep_up_to}"
+            f"group {group}'s replica in this directory has entries up to index {found.last_index}, not {keep_up_to}"
         )
     # Open the log as a start does. This marks the other groups that may have lost entries, durably, before the file
     # that tells of the crash is changed.
@@ -95,7 +95,7 @@ def accept_loss(
         now = recovery.groups[group]
         base = now.snapshot.index if now.snapshot is not None else 0
         if not now.forgetful or now.hard_state_lost or base + len(now.entries) != found.last_index:
-            raise StorageFailed(f"the log of {folder} reads differently the second time")
+            raise StorageFailed(f"the log in {folder} changed between two reads")
         wal.write([GroupAppend(group=group, clear_forgetful=True)])
         wal.sync()
     return found
@@ -108,6 +108,6 @@ def _check_snapshot(filesystem: FileSystem, folder: str, group: GroupId, meta: S
         SnapshotFiles(filesystem, f"{folder}/snapshots", read_only=True).verify(group, meta)
     except SnapshotDamaged as error:
         raise LossRefused(
-            f"group {group}'s snapshot can't be read ({error}), so what is above it is of no use; start the server "
-            "once, which drops both, stop it, and look again: this replica then holds nothing"
+            f"group {group}'s snapshot cannot be read ({error}), so the entries after it are unusable; start the "
+            "server once to discard both, stop it and run this command again: the replica is then empty"
         ) from None

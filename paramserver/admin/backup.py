@@ -88,7 +88,7 @@ def _led(admin: Admin) -> ClusterView:
             return view
         if time.monotonic() > until:
             groups = f"group{'s' * (len(stopped) > 1)} {listed(stopped, ', ')}"
-            raise Leaderless(f"no leader of {groups} was seen for {LEADER_S:g} s", "paramserver status says why")
+            raise Leaderless(f"{groups} had no leader for {LEADER_S:g} s", "run paramserver status to find the cause")
         time.sleep(POLL_S)
 
 
@@ -105,7 +105,7 @@ def _patiently(name: str, work: Callable[[], T], report: Report) -> T:
             ):
                 raise
             if not told:
-                report.line(f"{name} has to wait: {busy.cause}")
+                report.line(f"{name} is waiting: {busy.cause}")
             told = True
             time.sleep(RETRY_S)
 
@@ -121,15 +121,15 @@ def create(client: Client, admin: Admin, to: Unfinished, *, timeout_s: float, re
         try:
             cut = _patiently("the backup", lambda: Cut(client), report)
         except NotFound:
-            raise BackupError("models were deleted during every attempt to begin", GO_ON) from None
+            raise BackupError("a model was deleted during every attempt to start the backup", GO_ON) from None
         with cut:
             to.begin(client.cluster, [one.node_uuid for one in view.nodes])
             try:
                 return _write(client, to, cut, timeout_s, report)
             except (NotFound, Gone, FailedPrecondition) as error:
                 # A model was deleted or loaded, or this process stood still for longer than its leases.
-                report.line(f"begins anew, with what has changed since: {error.cause}")
-    raise BackupError(f"models came and went during each of {CUTS_MAX} attempts", GO_ON)
+                report.line(f"restarting from a new point in time: {error.cause}")
+    raise BackupError(f"models were deleted or loaded during each of {CUTS_MAX} attempts", GO_ON)
 
 
 def _write(client: Client, to: Unfinished, cut: Cut, timeout_s: float, report: Report) -> Manifest:
@@ -151,7 +151,7 @@ def _write(client: Client, to: Unfinished, cut: Cut, timeout_s: float, report: R
         done = len(kept.files)
         report.line(f"goes on with the backup that was begun at {there.begun}; files that are as they were: {done}")
     for name in cut.without:
-        report.line(f"{name}: left out, for it has no values yet")
+        report.line(f"{name}: skipped, because it has no values yet")
     _check_room(to, cut, wanted)
     # Published versions first: the servers keep them for readers, too, and get rid of them sooner.
     files = {one.digest: one.stored for one in kept.published}
@@ -173,7 +173,7 @@ def _check_room(to: Unfinished, cut: Cut, wanted: Mapping[str, Sequence[Publishe
     needed += sum(versions[file] for file in versions.keys() - {one.stored.file for one in to.manifest.published})
     free = to.free_bytes()
     if needed > free:
-        raise BackupError(f"{needed} bytes are to be written, and {free} are free in {str(to.folder)!r}", "make room")
+        raise BackupError(f"the backup needs {needed} bytes, but {str(to.folder)!r} has {free} free", "free some space")
 
 
 def _size(model: Description) -> int:
@@ -289,7 +289,7 @@ def _load(client: Client, folder: Path, model: StoredModel, timeout_s: float, re
     _patiently(model.name, load, report)
     compared = _compared(client, files.read(path))
     if compared.differing:
-        raise BackupError(f"{model.name}: {listed(compared.differing)}", "delete it, and restore again")
+        raise BackupError(f"{model.name}: {listed(compared.differing)}", "delete the model and restore again")
     nodes = listed(sorted(compared.nodes), ", ")
     report.line(f"{model.name}: version {model.step}, equal digests on nodes {nodes}")
 
@@ -321,7 +321,7 @@ def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
             elif state.digest:
                 found.nodes.add(node)
                 if state.digest != right:
-                    found.differing.append(f"block {block} has another digest on node {node}")
+                    found.differing.append(f"block {block} has a different digest on node {node}")
     return found
 
 
@@ -339,11 +339,11 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
         elif _is(client, model, folder / models[name].stored.file):
             there.add(name)
         else:
-            others.append(f"{name}, with other values than in the backup")
+            others.append(f"{name}, which differs from the backup")
     if others:
         raise Occupied(
-            f"the cluster has models: {listed(others)}",
-            "a backup is restored into a new cluster; paramserver model load takes single files of it",
+            f"the cluster already has models: {listed(others)}",
+            "restore into a new cluster, or load single files with paramserver model load",
         )
     return there
 
@@ -367,10 +367,10 @@ def _publish(client: Client, folder: Path, versions: Sequence[StoredVersion], ti
         newest = max((one.version for one in client.describe(name).published), default=-1)
         for one in versions:
             if one.version <= newest:
-                report.line(f"{name}: published version {one.version} is there")
+                report.line(f"{name}: published version {one.version} is already restored")
                 continue
             contents = Contents(np.fromfile(folder / one.stored.file, np.uint8))
             made = to.publish(contents, version=one.version, timeout=timeout_s)
             if made.digest != one.digest:
-                raise BackupError(f"{name}: version {one.version} has another digest than it had")
+                raise BackupError(f"{name}: version {one.version} has a different digest than in the backup")
             report.line(f"{name}: published version {one.version}")

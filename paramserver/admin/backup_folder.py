@@ -168,8 +168,8 @@ class Unfinished:
         found, folders = self.manifest, tuple(sorted(folders))
         if found.cluster and (found.cluster != cluster or not set(found.folders) & set(folders)):
             raise WrongFolder(
-                f"{str(self.folder)!r} holds the beginning of a backup of another cluster, {found.cluster[:12]}",
-                "name another folder",
+                f"{str(self.folder)!r} contains an unfinished backup of another cluster, {found.cluster[:12]}",
+                "choose another directory",
             )
         self.put(replace(found, cluster=cluster, folders=folders, begun=found.begun or _now()))
 
@@ -230,18 +230,25 @@ def open_new(folder: Path) -> Unfinished:
             folder.mkdir(mode=0o700)
         lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except FileNotFoundError:
-        raise WrongFolder(f"the folder {str(folder.parent)!r} does not exist", "make it first, or mount it") from None
+        raise WrongFolder(f"directory {str(folder.parent)!r} does not exist", "create or mount it first") from None
     except OSError as error:
-        raise WrongFolder(f"{shown}: {error.strerror or error}", "name a folder that this user may write to") from None
+        raise WrongFolder(
+            f"{shown}: {error.strerror or error}", "choose a directory that this user can write to"
+        ) from None
     try:
         _lock(lock, shown)
         names = {path.name for path in folder.iterdir()} - NOT_OURS
         if MANIFEST in names:
-            raise WrongFolder(f"{shown} holds a finished backup", "name another folder; backup verify shows this one")
+            raise WrongFolder(
+                f"{shown} already contains a finished backup",
+                "choose another directory; backup verify lists this backup",
+            )
         if UNFINISHED not in names and names - {UNFINISHED + NEW}:
-            raise WrongFolder(f"{shown} is not empty: it holds {listed(sorted(names), ', ')}", "name a new folder")
+            raise WrongFolder(
+                f"{shown} is not empty: it contains {listed(sorted(names), ', ')}", "choose a new directory"
+            )
         if not os.access(folder, os.W_OK | os.X_OK):
-            raise WrongFolder(f"{shown} may not be written to by this user", "name another folder")
+            raise WrongFolder(f"{shown} is not writable by this user", "choose another directory")
         return Unfinished(folder, _read(folder / UNFINISHED) if UNFINISHED in names else Manifest(), lock, made)
     except BaseException:
         os.close(lock)
@@ -257,7 +264,7 @@ def _lock(number: int, shown: str) -> None:
         fcntl.flock(number, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         if error.errno in (errno.EAGAIN, errno.EACCES):
-            raise WrongFolder(f"another process is writing a backup to {shown}", "let it end") from None
+            raise WrongFolder(f"another process is writing a backup to {shown}", "wait for it to finish") from None
         # A file system without locks: nothing keeps two from it there.
 
 
@@ -269,7 +276,8 @@ def _writing(path: Path) -> Iterator[None]:
         raise BackupError(f"{str(path)!r} could not be written: {error.strerror or error}", GO_ON) from None
 
 
-GO_ON = "the same command goes on where this one ended"
+GO_ON = "run the same command again to resume"
+_NAME_BACKUP = "pass the directory that backup create wrote"
 
 
 # --- reading
@@ -279,11 +287,11 @@ def read(folder: Path) -> Manifest:
     """The manifest of a finished backup. Raises WrongFolder, Damaged."""
     shown = repr(str(folder))
     if not folder.is_dir():
-        raise WrongFolder(f"{shown} is {'no folder' if folder.exists() else 'not there'}", "name a backup's folder")
+        raise WrongFolder(f"{shown} {'is not a directory' if folder.exists() else 'does not exist'}", _NAME_BACKUP)
     if not (folder / MANIFEST).exists():
         if (folder / UNFINISHED).exists():
-            raise WrongFolder(f"the backup in {shown} was not finished", "backup create, on the same folder, goes on")
-        raise WrongFolder(f"{shown} is no backup: it has no {MANIFEST}", "name the folder that backup create wrote")
+            raise WrongFolder(f"the backup in {shown} was not finished", "run backup create again to resume")
+        raise WrongFolder(f"{shown} is not a backup: it has no {MANIFEST}", _NAME_BACKUP)
     return _read(folder / MANIFEST)
 
 
@@ -298,7 +306,7 @@ def check(folder: Path, manifest: Manifest, progress: Progress) -> None:
         problems += _problems(folder, one, tell)
         before += one.size
     if problems:
-        raise Damaged(f"{str(folder)!r}: {listed(problems)}", "take another backup")
+        raise Damaged(f"{str(folder)!r}: {listed(problems)}", "use another backup")
 
 
 def _problems(folder: Path, stored: StoredFile, progress: Callable[[int], None]) -> list[str]:
@@ -307,7 +315,7 @@ def _problems(folder: Path, stored: StoredFile, progress: Callable[[int], None])
         if (size := path.stat().st_size) != stored.size:
             return [f"{stored.file} has {size} bytes, not {stored.size}"]
         if _sha256(path, progress) != stored.sha256:
-            return [f"{stored.file} is damaged: its SHA-256 differs"]
+            return [f"{stored.file} is corrupt: its SHA-256 differs"]
     except FileNotFoundError:
         return [f"{stored.file} is missing"]
     except OSError as error:
@@ -317,7 +325,7 @@ def _problems(folder: Path, stored: StoredFile, progress: Callable[[int], None])
 
 def _read(path: Path) -> Manifest:
     shown = repr(str(path))
-    damaged = Damaged(f"{shown} is damaged", "take another backup")
+    damaged = Damaged(f"{shown} is corrupt", "use another backup")
     try:
         if path.stat().st_size > MANIFEST_BYTES_MAX:
             raise damaged
@@ -327,10 +335,12 @@ def _read(path: Path) -> Manifest:
     except (ValueError, RecursionError):
         raise damaged from None
     if not isinstance(said, dict) or said.get("kind") != KIND:
-        raise WrongFolder(f"{shown} is not of a backup of paramserver", "name the folder that backup create wrote")
+        raise WrongFolder(f"{shown} does not belong to a paramserver backup", _NAME_BACKUP)
     version = said.get("version")
     if type(version) is int and version > VERSION:
-        raise Damaged(f"{shown} is of version {version}, this program reads {VERSION}", "use a newer paramserver")
+        raise Damaged(
+            f"{shown} has format version {version}; this program reads version {VERSION}", "upgrade paramserver"
+        )
     if version != VERSION or said.get("sha256") != _named(said.get("backup")):
         raise damaged
     try:

@@ -45,7 +45,7 @@ class Cut:
             calls.start(self._catalogue.cut(), CUT_TIMEOUT_S, "a cut of the cluster", lambda: self._catalogue.problem)
         )
         if not answer.lease_ms:
-            raise BackupError("the servers are of a version that takes no cut of everything", "upgrade them first")
+            raise BackupError("the servers run a version that cannot take a consistent backup", "upgrade them first")
         self._lease_ms = answer.lease_ms
         self._held = {_held(published_of(one.model)[-1]) for one in answer.models if one.model.published}
         self.tokens = tuple(

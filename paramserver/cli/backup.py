@@ -25,9 +25,9 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing
 if TYPE_CHECKING:
     from paramserver.admin.backup_folder import Manifest
 
-NEW = Flag("DIR", "an empty folder, or one that is made; or one where a backup was interrupted", flags.path,
+NEW = Flag("DIR", "a new or empty directory, or one with an interrupted backup", flags.path,
            metavar="DIR", required=True)  # fmt: skip
-FOLDER = Flag("DIR", "the folder that backup create wrote", flags.path, metavar="DIR", required=True)
+FOLDER = Flag("DIR", "the directory that backup create wrote", flags.path, metavar="DIR", required=True)
 TIMEOUT = Flag("--timeout", "seconds to wait for each model", flags.number(0.1, 86_400), 3600.0, "SECONDS")
 LINE_S = 10.0
 """Between two lines about the same file, where there is no terminal."""
@@ -69,7 +69,7 @@ def _told() -> Iterator[None]:
     except AdminError as error:
         if error.code == "UNIMPLEMENTED":
             raise CommandError(
-                "the servers are of a version without backups", "upgrade them first", code=codes.REFUSED
+                "the servers run a version that does not support backups", "upgrade them first", code=codes.REFUSED
             ) from None
         raise command_error(error) from None
     except BackupError as error:
@@ -90,7 +90,7 @@ def _create(values: flags.Values) -> int:
     with _told(), backup_folder.open_new(Path(values["DIR"])) as to:
         with connected(values, ASK_TIMEOUT_S) as client:
             made = backup.create(client, admin_of(values), to, timeout_s=values["timeout"], report=report)
-    _end(values, made, f"the backup in {escape(values['DIR'])} is whole")
+    _end(values, made, f"the backup in {escape(values['DIR'])} is complete")
     return codes.OK
 
 
@@ -105,7 +105,7 @@ def _verify(values: flags.Values) -> int:
             for one in made.published
         ]
         print("\n".join(listing(("name", "kind", "version", "bytes", "file"), rows)))
-    _end(values, made, f"whole; of cluster {made.cluster[:12]}, begun {made.begun}, finished {made.finished}")
+    _end(values, made, f"intact backup of cluster {made.cluster[:12]}, started {made.begun}, finished {made.finished}")
     return codes.OK
 
 
@@ -133,7 +133,7 @@ def _restore(values: flags.Values) -> int:
             )
     if behind:
         nodes = ", ".join(map(str, behind))
-        print(f"! nodes {nodes} do not know the tokens yet: they will when they are reached", file=sys.stderr)
+        print(f"! nodes {nodes} do not have the tokens yet; they get them when they reconnect", file=sys.stderr)
     _end(values, made, "restored")
     return codes.OK
 
@@ -150,22 +150,22 @@ def _end(values: flags.Values, made: Manifest, text: str) -> None:
 
 
 CREATE = Verb(
-    "Back up a cluster while it trains: models with their optimizers and learning rates, published weights, rounds, "
-    "access tokens. Interrupted, the same command goes on.",
+    "Back up a running cluster: models, optimizer state, learning rates, published weights, rounds and access tokens. "
+    "Run the same command again to resume after an interruption.",
     "example:\n  paramserver backup create /backups/monday --servers ps-1:7101\n",
     (NEW, SERVERS, TIMEOUT, JSON),
     "backup create",
     _create,
 )
 VERIFY = Verb(
-    "Read all of a backup, without a cluster, and say what is in it.",
+    "Verify the checksums of a backup and list its contents. No cluster is needed.",
     "example:\n  paramserver backup verify /backups/monday\n",
     (FOLDER, JSON),
     "backup verify",
     _verify,
 )
 RESTORE = Verb(
-    "Restore a backup into a new cluster, of any number of servers. Interrupted, the same command goes on.",
+    "Restore a backup into a new cluster of any size. Run the same command again to resume after an interruption.",
     "example:\n  paramserver backup restore /backups/monday --servers new-1:7101\n",
     (FOLDER, SERVERS, TIMEOUT, JSON),
     "backup restore",

@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from paramserver.consensus.storage.interface import Identity
 
 T = TypeVar("T")
-IN_USE = "a server is using this folder: what it writes meanwhile may look like a torn tail"
+IN_USE = "a server is using this directory, so its newest write may look incomplete"
 LOOKS_MAX = 3
 """How often a log is read that looks damaged, perhaps only because a server is writing to it."""
-HINT_RUNNING = "its server writes and recycles it meanwhile: try again, or stop the server first"
-HINT = "a node without its log never takes part again: docs/operate/disks.md says how an empty folder takes its place"
+HINT_RUNNING = "the running server is changing the log: try again, or stop the server first"
+HINT = "a node cannot rejoin without its log: replace it as described in docs/operate/disks.md"
 
 
 class DataFolder:
@@ -33,18 +33,18 @@ class DataFolder:
         from paramserver.consensus.storage.filesystem import ReadOnlyFileSystem, in_use
 
         shown = f"'{escape(path)}'"
-        hint = "name a server's --data-dir"
+        hint = "pass a server's --data-dir"
         try:
             inside = os.listdir(path)
         except FileNotFoundError:
-            raise CommandError(f"there is no folder {shown}", hint, code=codes.USAGE) from None
+            raise CommandError(f"directory {shown} does not exist", hint, code=codes.USAGE) from None
         except NotADirectoryError:
-            raise CommandError(f"{shown} is a file, and a folder is expected", hint, code=codes.USAGE) from None
+            raise CommandError(f"{shown} is a file, not a directory", hint, code=codes.USAGE) from None
         except OSError as error:
             raise CommandError(f"{shown}: {error.strerror}", "run it as the server's user", code=codes.USAGE) from None
         if not {"identity", "wal"}.intersection(inside):
             raise CommandError(
-                f"{shown} is no data folder: it has neither an identity nor a log",
+                f"{shown} is not a data directory: it has neither an identity nor a log",
                 hint,
                 code=codes.USAGE,
             )

@@ -23,18 +23,18 @@ if TYPE_CHECKING:
     from paramserver.worker.cluster.catalogue import Round
 
 SOME = "--servers 127.0.0.1:7101"
-MODEL = Flag("MODEL", "its name", flags.name_value, metavar="MODEL", required=True)
+MODEL = Flag("MODEL", "the model's name", flags.name_value, metavar="MODEL", required=True)
 PATH = Flag(
-    "PATH", "the file, .safetensors or .npz; it appears whole or not at all", flags.path, metavar="PATH", required=True
+    "PATH", "a .safetensors or .npz file, which is written atomically", flags.path, metavar="PATH", required=True
 )
-STEP = Flag("--step", "the version to save, not a past one (default: the one that training is at)",
+STEP = Flag("--step", "the current or a future step to save (default: the current step)",
             flags.integer(0, 2**62 - 1), metavar="STEP")  # fmt: skip
-TIMEOUT = Flag("--timeout", "seconds to wait for it", flags.number(0.1, 86_400), 600.0, "SECONDS")
-FILE = Flag("PATH", "the file, .safetensors or .npz", flags.path, metavar="PATH", required=True)
-NAME = Flag("--name", "the model to load it into (default: the one it was saved of)", flags.name_value, metavar="NAME")
+TIMEOUT = Flag("--timeout", "seconds to wait for the operation", flags.number(0.1, 86_400), 600.0, "SECONDS")
+FILE = Flag("PATH", "a .safetensors or .npz checkpoint", flags.path, metavar="PATH", required=True)
+NAME = Flag("--name", "the name to load it under (default: the saved name)", flags.name_value, metavar="NAME")
 WEIGHTS_ONLY = Flag("--weights-only", "write only weights and buffers, for load_state_dict(..., strict=True)")
-YES = Flag("--yes", "don't ask")
-FORCE = Flag("--force", "although workers hold ranks of it")
+YES = Flag("--yes", "do not ask for confirmation")
+FORCE = Flag("--force", "delete the model even if workers hold ranks")
 TENSORS_SHOWN = 40
 """Tensors of a model that are listed; --json has all."""
 
@@ -156,7 +156,7 @@ def _show(values: flags.Values) -> int:
         *listing(("tensor", "shape"), [(escape(one.name), str(one.shape)) for one in spec.tensors[:TENSORS_SHOWN]]),
     ]
     if len(spec.tensors) > TENSORS_SHOWN:
-        lines.append(f"and {len(spec.tensors) - TENSORS_SHOWN} more; --json has them all")
+        lines.append(f"and {len(spec.tensors) - TENSORS_SHOWN} more; --json lists all")
     print("\n".join(lines))
     return codes.OK
 
@@ -266,28 +266,28 @@ LIST = Verb(
     _list,
 )
 SHOW = Verb(
-    "Show one model: tensors, optimizer, learning rates, ranks, where its blocks are.",
+    "Show a model's tensors, optimizer, learning rates, ranks and block placement.",
     f"example:\n  paramserver model show digits {SOME}\n",
     (MODEL, *LOOKING),
     "model show",
     _show,
 )
 ROUNDS = Verb(
-    "List the latest rounds of a model: who contributed, with which weight, who was late.",
+    "List a model's latest rounds, with the contributing workers, their weights and the late workers.",
     f"example:\n  paramserver model rounds lm {SOME}\n",
     (MODEL, *LOOKING),
     "model rounds",
     _rounds,
 )
 SAVE = Verb(
-    "Save a model at one step while it trains: weights, optimizer, step, learning rates, tracked state.",
+    "Save a checkpoint of a model while it trains: weights, optimizer state, learning rates and tracked state.",
     f"example:\n  paramserver model save digits digits.safetensors {SOME}\n",
     (MODEL, PATH, SERVERS, STEP, WEIGHTS_ONLY, TIMEOUT, JSON),
     "model save",
     _save,
 )
 LOAD = Verb(
-    "Load a model that was saved: a new one, or over the one of that name, which must have the same spec.",
+    "Load a checkpoint as a new model, or replace the model of that name, which must have the same spec.",
     f"example:\n  paramserver model load digits.safetensors --name digits {SOME}\n",
     (FILE, SERVERS, NAME, TIMEOUT, JSON),
     "model load",

@@ -14,13 +14,15 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.folder import DataFolder
 from paramserver.cli.text import escape, listing
 
-DESCRIPTION = "Read a node's snapshot files to their last byte and say whether they verify. Nothing is written."
+DESCRIPTION = (
+    "Verify the checksums of a node's snapshot files. The command is read-only, and the server may be running."
+)
 EPILOG = "example:\n  paramserver snapshot verify data/1\n"
 FLAGS = (
-    Flag("DATA_DIR", "a server's data folder", flags.path, required=True),
-    Flag("--json", "one JSON object instead of a table"),
+    Flag("DATA_DIR", "a server's data directory", flags.path, required=True),
+    Flag("--json", "print one JSON object instead of a table"),
 )
-IN_USE = "a server is using this folder: files may come and go while they are read"
+IN_USE = "a server is using this directory, so files may appear or disappear during the check"
 
 
 def run(values: flags.Values, problems: list[str]) -> int:

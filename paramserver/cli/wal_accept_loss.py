@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from paramserver.consensus.storage.interface import Identity
 
 DESCRIPTION = """\
-Have a stopped node's forgetful replica take part again as it is, when a majority of its group is forgetful and nothing
-else helps. What its group acknowledged and no replica of the new majority holds is lost for good. Without --keep-up-to:
-what the replica still holds, and the command that accepts it; nothing in the log changes.
+Accept data loss so that a stopped group can elect a leader again. This is the last resort when a majority of the
+group's replicas is forgetful, that is, may have lost acknowledged entries. Entries that no replica of the new majority
+has are lost permanently. Without --keep-up-to, the command changes nothing and shows what the replica still has.
 """
 EPILOG = """examples:
   paramserver wal accept-loss --data-dir data/1 --group 1
@@ -31,16 +31,16 @@ EPILOG = """examples:
 """
 INDEX_MAX = (1 << 63) - 1
 FLAGS = (
-    Flag("--data-dir", "a stopped server's data folder", flags.path, metavar="FOLDER", required=True),
+    Flag("--data-dir", "a stopped server's data directory", flags.path, metavar="DIR", required=True),
     Flag("--group", "the group that has stopped", group_number, metavar="G", required=True),
     Flag(
         "--keep-up-to",
-        "the last index that the replica holds: what was acknowledged above it may be lost",
+        "the replica's last index; acknowledged entries above it may be lost",
         flags.integer(0, INDEX_MAX),
         metavar="INDEX",
     ),
 )
-HINT_STOP = "stop that server first (SIGTERM), and its restarts"
+HINT_STOP = "stop the server with SIGTERM first, and disable automatic restarts"
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
@@ -96,12 +96,12 @@ def _held(folder: DataFolder, owner: Identity, values: flags.Values) -> Held:
     try:
         return accept_loss(OsFileSystem(), folder.path, owner, group, index)
     except LossRefused as error:
-        hint = f"nothing was changed; if that is the loss to accept: {command(folder.path, found)}"
+        hint = f"nothing was changed; to accept this loss, run: {command(folder.path, found)}"
         raise CommandError(escape(error, SENTENCE_MAX), hint, code=codes.REFUSED) from None
     except StorageFull as error:
-        raise CommandError(escape(error, SENTENCE_MAX), "make room, then try again", code=codes.REFUSED) from None
+        raise CommandError(escape(error, SENTENCE_MAX), "free some space, then try again", code=codes.REFUSED) from None
     except StorageFailed as error:
-        hint = "whether it was accepted is not known: look at the disk, then run it without --keep-up-to"
+        hint = "the result is unknown: check the disk, then run the command without --keep-up-to"
         raise CommandError(escape(error, SENTENCE_MAX), hint, code=codes.STORAGE) from None
 
 
@@ -113,18 +113,18 @@ def command(path: str, found: Held) -> str:
 def told(found: Held, path: str) -> list[str]:
     replica = f" (replica {found.replica})" if found.replica else ""
     return [
-        f"group {found.group}{replica} in {escape(path, 400)}: FORGETFUL, neither votes nor counts",
-        f"  why         {escape(found.why or 'damage that an earlier start found', SENTENCE_MAX)}",
+        f"group {found.group}{replica} in {escape(path, 400)}: FORGETFUL, excluded from votes and commits",
+        f"  why         {escape(found.why or 'corruption found at an earlier start', SENTENCE_MAX)}",
         f"  last held   index {found.last_index}, of term {found.last_term}",
         f"  snapshot    {f'up to index {found.snapshot_index}' if found.snapshot_index else 'none'}",
-        f"  committed   up to index {found.commit} for certain, of what is held",
+        f"  committed   at least up to index {found.commit}",
         f"  own term    {found.term}" + (f", vote for replica {found.vote}" if found.vote else ""),
         "",
-        f"Accepting it says: what the group acknowledged above index {found.last_index} may be lost for good, unless",
-        "a sound replica of the new majority holds it. First start every node that is sound or may be, and keep it up:",
-        "a sound majority fills this replica by itself. Else run this on every forgetful node, each stopped, and",
-        "compare 'last held': a higher term holds more, and of equal terms the higher index. Accept on as few as make",
-        "a majority together with the sound ones, beginning with the one that holds most:",
+        f"If you accept the loss, entries above index {found.last_index} may be lost permanently, unless an intact",
+        "replica of the new majority has them. First start every node that may be intact: a majority resynchronizes",
+        "this replica automatically. Otherwise stop each forgetful node, run this command on it and compare 'last",
+        "held'. The replica with the highest term, then the highest index, has the most. Accept the loss there first,",
+        "and on only as many replicas as a majority needs:",
         "",
         f"  {command(path, found)}",
     ]
@@ -133,6 +133,6 @@ def told(found: Held, path: str) -> list[str]:
 def accepted(found: Held) -> list[str]:
     return [
         f"group {found.group} keeps what this replica holds, up to index {found.last_index} of term {found.last_term}",
-        "next: start this server, and look at 'paramserver status'. If the group stands still, accept on the forgetful",
-        "replica that holds most of the others, one at a time; once a majority is sound, it fills the rest by itself",
+        "next: start this server and run 'paramserver status'. If the group still has no leader, accept the loss on",
+        "the next best replica. Once a majority can vote, it resynchronizes the others automatically",
     ]

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 GROUP_MAX = 2**32 - 1
 HEAD = "head"
 """A record of all groups."""
-DESCRIPTION = "Show the records of a node's log in the order in which they count. Nothing is written."
+DESCRIPTION = "Print the records of a node's write-ahead log in replay order. The command is read-only."
 EPILOG = "example:\n  paramserver wal dump data/1 --group 1\n"
 FLAGS = (
-    Flag("DATA_DIR", "a server's data folder", flags.path, required=True),
-    Flag("--group", "only this group's records", flags.integer(0, GROUP_MAX), metavar="GROUP"),
-    Flag("--json", "a JSON object a line"),
+    Flag("DATA_DIR", "a server's data directory", flags.path, required=True),
+    Flag("--group", "print only this group's records", flags.integer(0, GROUP_MAX), metavar="GROUP"),
+    Flag("--json", "print one JSON object per line"),
 )
 
 
@@ -64,8 +64,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if group is not None and group not in seen:
         others = ", ".join(map(str, sorted(seen))) or "no group"
         raise CommandError(
-            f"--group {group}: no record of it in {folder.wal}",
-            f"there are records of: {others}; what a group's replica has at all is shown by paramserver wal verify",
+            f"--group {group}: {folder.wal} has no records of this group",
+            f"groups with records: {others}; paramserver wal verify lists all replicas",
         )
     return codes.CHECK_FAILED if bad else codes.OK
 

@@ -18,15 +18,16 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing
 if TYPE_CHECKING:
     from paramserver.consensus.storage.inspection import LogInfo
 
-DESCRIPTION = "Read a node's whole log and say whether it verifies. Nothing is written; the server need not run."
+DESCRIPTION = "Verify a node's write-ahead log. The command is read-only, and the server may be running or stopped."
 EPILOG = """example:
   paramserver wal verify data/1
 
-A torn tail is no damage: it was never acknowledged. Nor is a mark of an earlier start: it says what became of damage.
+Exits with 1 if the log is corrupt. A torn tail (an incomplete last write) is not corruption, because it was never
+acknowledged. Corruption that an earlier start already handled is shown as a note.
 """
 FLAGS = (
-    Flag("DATA_DIR", "a server's data folder", flags.path, required=True),
-    Flag("--json", "one JSON object instead of tables"),
+    Flag("DATA_DIR", "a server's data directory", flags.path, required=True),
+    Flag("--json", "print one JSON object instead of tables"),
 )
 
 
@@ -50,7 +51,7 @@ def as_json(found: LogInfo, folder: DataFolder, identity_problem: str) -> dict[s
 
 
 def lines(found: LogInfo, folder: DataFolder, identity_problem: str) -> list[str]:
-    owner = f"node {found.node} of cluster {found.cluster or 'unknown'}, folder {found.node_uuid or 'unknown'}"
+    owner = f"node {found.node} of cluster {found.cluster or 'unknown'}, directory {found.node_uuid or 'unknown'}"
     out = [f"{owner}, incarnation {found.incarnation}"]
     if folder.in_use:
         out.append(f"! {IN_USE}")

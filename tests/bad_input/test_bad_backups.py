@@ -40,19 +40,19 @@ def flipped(raw: bytes) -> bytes:
 
 
 WRONG: dict[str, tuple[Callable[[Path], object], int, str]] = {
-    "missing": (shutil.rmtree, 2, "is not there"),
-    "a file": (lambda folder: (shutil.rmtree(folder), folder.write_text("")), 2, "is no folder"),
-    "no manifest": (lambda folder: (folder / "manifest.json").unlink(), 2, "is no backup: it has no manifest.json"),
+    "missing": (shutil.rmtree, 2, "does not exist"),
+    "a file": (lambda folder: (shutil.rmtree(folder), folder.write_text("")), 2, "is not a directory"),
+    "no manifest": (lambda folder: (folder / "manifest.json").unlink(), 2, "is not a backup: it has no manifest.json"),
     "unfinished": (
         lambda folder: (folder / "manifest.json").rename(folder / "unfinished.json"), 2, "was not finished",
     ),
-    "foreign": (changed("manifest.json", lambda _: b"{}"), 2, "is not of a backup of paramserver"),
-    "newer": (changed("manifest.json", newer), 1, "is of version 2, this program reads 1"),
-    "another step": (changed("manifest.json", lambda raw: raw.replace(b'"step": 2', b'"step": 3')), 1, "is damaged"),
-    "half a manifest": (changed("manifest.json", lambda raw: raw[:500]), 1, "is damaged"),
+    "foreign": (changed("manifest.json", lambda _: b"{}"), 2, "does not belong to a paramserver backup"),
+    "newer": (changed("manifest.json", newer), 1, "has format version 2; this program reads version 1"),
+    "another step": (changed("manifest.json", lambda raw: raw.replace(b'"step": 2', b'"step": 3')), 1, "is corrupt"),
+    "half a manifest": (changed("manifest.json", lambda raw: raw[:500]), 1, "is corrupt"),
     "a file is gone": (lambda folder: (folder / "model-2.npz").unlink(), 1, "model-2.npz is missing"),
     "a file is short": (changed("model-2.npz", lambda raw: raw[:-9]), 1, "model-2.npz has 1015 bytes, not 1024"),
-    "a flipped bit": (changed("model-1.npz", flipped), 1, "model-1.npz is damaged: its SHA-256 differs"),
+    "a flipped bit": (changed("model-1.npz", flipped), 1, "model-1.npz is corrupt: its SHA-256 differs"),
 }  # fmt: skip
 
 
@@ -77,8 +77,8 @@ def test_a_backup_needs_a_folder_of_its_own(folder: Path, tmp_path: Path) -> Non
     (tmp_path / "full" / "notes.txt").write_text("")
     (tmp_path / "file").write_text("")
     wrong = {
-        folder: "holds a finished backup",
-        tmp_path / "full": "is not empty: it holds notes.txt",
+        folder: "contains a finished backup",
+        tmp_path / "full": "is not empty: it contains notes.txt",
         tmp_path / "file": "Not a directory",
         tmp_path / "not mounted" / "monday": "does not exist",
     }
@@ -135,7 +135,7 @@ def test_a_group_without_a_leader_ends_the_command() -> None:
     admin: Any = Mock(members=Mock(side_effect=[*views, views[0]]))
     with patch.object(backup, "POLL_S", 0):
         assert backup._led(admin) == views[2]
-    with patch.object(backup, "LEADER_S", -1), pytest.raises(Leaderless, match="no leader of group 1 was seen"):
+    with patch.object(backup, "LEADER_S", -1), pytest.raises(Leaderless, match="group 1 had no leader"):
         backup._led(admin)
 
 
@@ -143,7 +143,7 @@ def test_who_is_in_the_way_is_waited_for_and_named() -> None:
     report, busy = Mock(), FailedPrecondition("version 3 of model 'm' is being saved by another")
     with patch.object(backup, "RETRY_S", 0):
         assert backup._patiently("m", Mock(side_effect=[busy, busy, 7]), report) == 7
-    report.line.assert_called_once_with(f"m has to wait: {busy.cause}")
+    report.line.assert_called_once_with(f"m is waiting: {busy.cause}")
     with patch.object(backup, "PATIENCE_S", -1), pytest.raises(FailedPrecondition, match="is being saved"):
         backup._patiently("m", Mock(side_effect=busy), report)
     other = Mock(side_effect=FailedPrecondition("model 'm' needs rounds, which is missing on node 2"))

@@ -118,8 +118,8 @@ def test_a_dump_of_an_unknown_group_is_refused_with_those_that_are_there(
 ) -> None:
     code, out, err = call(capsys, "wal", "dump", folder, "--group", "9")
     assert (code, out) == (1, "")
-    assert f"--group 9: no record of it in {folder}/wal" in err
-    assert "there are records of: 1, 2, 3;" in err
+    assert f"--group 9: {folder}/wal has no records of this group" in err
+    assert "groups with records: 1, 2, 3;" in err
 
 
 def test_a_flipped_bit_of_the_log_is_named_with_its_place(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -239,7 +239,7 @@ def test_a_folder_in_use_is_looked_at_and_it_is_said(folder: str, capsys: pytest
     lock = DirectoryLock(folder)
     code, out, _ = call(capsys, "wal", "verify", folder)
     assert code == 0
-    assert "a server is using this folder" in out
+    assert "a server is using this directory" in out
     code, found = called(capsys, "snapshot", "verify", folder)
     assert (code, found["in_use"]) == (0, True)
     lock.release()
@@ -265,7 +265,7 @@ def test_a_log_that_moves_on_while_it_is_dumped(
     gone[0] = 99
     code, _, err = call(capsys, "wal", "dump", folder)
     assert code == 1
-    assert "its server writes and recycles it meanwhile: try again" in err
+    assert "the running server is changing the log: try again" in err
     lock.release()
 
 
@@ -275,10 +275,10 @@ def test_what_is_no_data_folder_is_refused(
 ) -> None:
     code, _, err = call(capsys, *command, str(tmp_path / "nowhere"))
     assert code == 2
-    assert "there is no folder" in err
+    assert "does not exist" in err
     code, _, err = call(capsys, *command, str(tmp_path))
     assert code == 2
-    assert "no data folder" in err
+    assert "not a data directory" in err
 
 
 def test_a_log_that_is_lost_altogether_is_said_so(folder: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -84,7 +84,7 @@ def test_looking_changes_nothing() -> None:
 @pytest.mark.parametrize(
     ("kind", "group", "index", "kind_of_error", "words"),
     [
-        (Kind.ENTRY, 7, 8, NoSuchGroup, "it holds 1, 2"),
+        (Kind.ENTRY, 7, 8, NoSuchGroup, "it has groups 1, 2"),
         (Kind.ENTRY, 2, 5, LossRefused, "not forgetful"),
         (Kind.ENTRY, 1, 9, LossRefused, "up to index 8, not 9"),
         (Kind.ENTRY, 1, 7, LossRefused, "up to index 8, not 7"),
@@ -110,7 +110,7 @@ def test_a_snapshot_that_can_not_be_read_is_said_first() -> None:
     wal.sync()
     wal.close()
     rot(disk, Kind.ENTRY, 1)
-    with pytest.raises(LossRefused, match="can't be read"):
+    with pytest.raises(LossRefused, match="cannot be read"):
         held(disk, FOLDER, IDENTITY, 1)
     wal, _ = open_log(disk)
     wal.write([GroupAppend(group=1, forget=True)])

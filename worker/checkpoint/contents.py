@@ -132,17 +132,19 @@ def read_text(text: str) -> dict[str, Any]:
     """Parse the JSON text of a file. Raises CheckpointError unless it is a checkpoint of a version that this program
     reads."""
     if len(text) > TEXT_BYTES_MAX:
-        raise CheckpointError(f"its description has {len(text)} bytes", f"expected at most {TEXT_BYTES_MAX}")
+        raise CheckpointError(f"the metadata has {len(text)} bytes", f"expected at most {TEXT_BYTES_MAX}")
     try:
         said = json.loads(text)
     except (ValueError, RecursionError):
-        raise CheckpointError("its description is no JSON", "the file is damaged, or not one of paramserver") from None
+        raise CheckpointError(
+            "the metadata is not JSON", "the file is corrupt, or was written by another program"
+        ) from None
     if not isinstance(said, dict) or said.get("kind") != KIND:
-        raise CheckpointError("it is no checkpoint of paramserver", "expected a file that `model.save` wrote")
+        raise CheckpointError("not a paramserver checkpoint", "use a file that `model.save` wrote")
     if said.get("version") not in (1, 2, VERSION):
         raise CheckpointError(
-            f"it is of version {str(said.get('version'))[:20]}, this program reads 1 to {VERSION}",
-            "use a newer paramserver",
+            f"format version {str(said.get('version'))[:20]}; this program reads 1 to {VERSION}",
+            "upgrade paramserver",
         )
     return said
 
@@ -161,15 +163,15 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         numbers += [number for run in updated for number in run]
         sound = all(type(one) is int and 0 <= one < STEP_MAX for one in numbers) and isinstance(digests, dict)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise CheckpointError(f"its description cannot be read: {error!r}"[:300], "the file is damaged") from None
+        raise CheckpointError(f"the metadata cannot be read: {error!r}"[:300], "the file is corrupt") from None
     problems = spec.validate() + [
         problem
         for _, rate in rates
         for problem in (rate_problems("learning rate", rate) if isinstance(rate, int | float) else [rate])
     ]
     if problems or not sound or list(rates) != sorted(rates):
-        cause = listed(problems, characters=300) or "steps or digests that cannot be"
-        raise CheckpointError(f"its description is wrong: {cause}", "the file is damaged")
+        cause = listed(problems, characters=300) or "invalid steps or digests"
+        raise CheckpointError(f"invalid metadata: {cause}", "the file is corrupt")
     layout = Layout(spec)
     names = spec.optimizer.slots
     expected: dict[str, tuple[tuple[int, ...], np.dtype[Any]]] = {t.name: (t.shape, FLOAT) for t in spec.tensors}
@@ -181,7 +183,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         expected[SCALARS] = (powers.shape, np.dtype("<f8"))
     expected |= {f"{STATE}{at}": ((owner[3],), np.dtype(np.uint8)) for at, owner in enumerate(owners)}
     if any(first + count > layout.blocks for first, count in updated) or updated != runs_of(blocks_in(updated)):
-        raise CheckpointError("its description is wrong: invalid blocks of an unfinished step", "the file is damaged")
+        raise CheckpointError("invalid blocks of an unfinished step", "the file is corrupt")
     places = _places(layout, updated)
     expected |= {name: ((place.stop - place.start,), FLOAT) for name, place in places.items()}
     _check_arrays(arrays, expected, digests)
@@ -220,8 +222,8 @@ def _check_arrays(
 ) -> None:
     if set(arrays) != set(expected):
         missing, more = sorted(set(expected) - set(arrays)), sorted(set(arrays) - set(expected))
-        what = f"array {missing[0]!r} is missing" if missing else f"array {more[0]!r} does not belong to it"
-        raise CheckpointError(what[:300], "the file was cut, or changed by another program")
+        what = f"array {missing[0]!r} is missing" if missing else f"array {more[0]!r} is unexpected"
+        raise CheckpointError(what[:300], "the file was truncated, or changed by another program")
     for name, (shape, dtype) in expected.items():
         array = arrays[name]
         if array.shape != shape or array.dtype != dtype:
@@ -229,7 +231,9 @@ def _check_arrays(
                 f"array {name!r}: expected {shape} {dtype.name}, received {array.shape} {array.dtype.name}"
             )
         if digests.get(name) != _digest(array):
-            raise CheckpointError(f"array {name!r} is not what was saved: its digest differs", "the file is damaged")
+            raise CheckpointError(
+                f"array {name!r} has changed since it was saved: its digest differs", "the file is corrupt"
+            )
 
 
 def _check_finite(arrays: Mapping[str, npt.NDArray[Any]], names: Mapping[str, object]) -> None:
@@ -238,7 +242,7 @@ def _check_finite(arrays: Mapping[str, npt.NDArray[Any]], names: Mapping[str, ob
             place = int(np.argmin(np.isfinite(arrays[name]).reshape(-1)))
             raise CheckpointError(
                 f"array {name!r} element {place} is {arrays[name].reshape(-1)[place]}, which the model does not allow",
-                "only a model with non_finite=ALLOW takes such values",
+                "only a model with non_finite=ALLOW accepts such values",
             )
 
 

@@ -28,7 +28,7 @@ SAFETENSORS, NPZ = ".safetensors", ".npz"
 TEXT = "paramserver"
 """Key of the text in a safetensors header; in .npz the member `/paramserver`, a name that no tensor can have."""
 _TEXT_MEMBER = f"/{TEXT}"
-_NO_CHECKPOINT = "expected a file that `model.save` wrote, without --weights-only"
+_NO_CHECKPOINT = "use a file that `model.save` wrote without --weights-only"
 
 
 def check_path(path: str | os.PathLike[str], *, reading: bool) -> Path:
@@ -36,16 +36,14 @@ def check_path(path: str | os.PathLike[str], *, reading: bool) -> Path:
     try:
         return _checked(Path(os.path.expanduser(path)), reading=reading)
     except OSError as error:
-        raise InvalidArgument(f"{str(path)!r}: {error.strerror or error}", "name another file") from None
+        raise InvalidArgument(f"{str(path)!r}: {error.strerror or error}", "choose another path") from None
 
 
 def _checked(found: Path, *, reading: bool) -> Path:
     if found.is_dir():
-        raise InvalidArgument(f"{str(found)!r} is a folder, not a file", "name a file in it")
+        raise InvalidArgument(f"{str(found)!r} is a directory, not a file", "add a file name")
     if _kind(found) not in (SAFETENSORS, NPZ):
-        raise InvalidArgument(
-            f"{str(found)!r}: a file of an unknown kind", f"expected a name in {SAFETENSORS} or {NPZ}"
-        )
+        raise InvalidArgument(f"{str(found)!r} has an unknown file extension", f"use {SAFETENSORS} or {NPZ}")
     if _kind(found) == SAFETENSORS:
         _safetensors()
     if reading:
@@ -55,11 +53,11 @@ def _checked(found: Path, *, reading: bool) -> Path:
             )
         return found
     if found.parent.is_file():
-        raise InvalidArgument(f"{str(found.parent)!r} is a file, and a folder is expected")
+        raise InvalidArgument(f"{str(found.parent)!r} is a file, not a directory")
     if not found.parent.is_dir():
-        raise InvalidArgument(f"the folder {str(found.parent)!r} does not exist", "make it first")
+        raise InvalidArgument(f"directory {str(found.parent)!r} does not exist", "create it first")
     if not os.access(found.parent, os.W_OK):
-        raise InvalidArgument(f"the folder {str(found.parent)!r} may not be written to")
+        raise InvalidArgument(f"directory {str(found.parent)!r} is not writable", "choose another directory")
     return found
 
 
@@ -134,7 +132,7 @@ def _safetensors() -> Any:
     except ImportError:
         raise InvalidArgument(
             "safetensors is not installed",
-            "pip install 'paramserver[checkpoint]', or take .npz, which needs nothing",
+            "pip install 'paramserver[checkpoint]', or use .npz, which needs no extra package",
         ) from None
 
 
@@ -153,12 +151,14 @@ def _read_safetensors(path: Path) -> tuple[Arrays, str]:
         with library.safe_open(path, framework="numpy") as file:
             text = (file.metadata() or {}).get(TEXT)
             if text is None:
-                raise CheckpointError("it is no checkpoint of paramserver", _NO_CHECKPOINT)
+                raise CheckpointError("not a paramserver checkpoint", _NO_CHECKPOINT)
             return {name: file.get_tensor(name) for name in file.keys()}, text  # noqa: SIM118
     except library.SafetensorError as error:
-        raise CheckpointError(f"it is no whole safetensors file: {str(error)[:200]}", "the file is damaged") from None
+        raise CheckpointError(f"invalid safetensors file: {str(error)[:200]}", "the file is corrupt") from None
     except (TypeError, ValueError, KeyError) as error:
-        raise CheckpointError(f"it cannot be read: {str(error)[:200]}", "the file is damaged, or foreign") from None
+        raise CheckpointError(
+            f"unreadable contents: {str(error)[:200]}", "the file is corrupt, or was written by another program"
+        ) from None
 
 
 # --- .npz -----------------------------------------------------------------------------------------------------------
@@ -177,14 +177,14 @@ def _read_npz(path: Path) -> tuple[Arrays, str]:
     try:
         with zipfile.ZipFile(path) as archive:
             if f"{_TEXT_MEMBER}.npy" not in archive.namelist():
-                raise CheckpointError("it is no checkpoint of paramserver", _NO_CHECKPOINT)
+                raise CheckpointError("not a paramserver checkpoint", _NO_CHECKPOINT)
             names = [name.removesuffix(".npy") for name in archive.namelist() if name.endswith(".npy")]
             if any(archive.getinfo(name).compress_type != zipfile.ZIP_STORED for name in archive.namelist()):
-                raise CheckpointError("it is compressed, which no checkpoint of paramserver is")
+                raise CheckpointError("the file is compressed, and checkpoints never are", _NO_CHECKPOINT)
             with archive.open(f"{_TEXT_MEMBER}.npy") as member:
                 raw = _array(member)
             if raw.dtype != np.uint8 or raw.nbytes > TEXT_BYTES_MAX:
-                raise CheckpointError("its description is no text")
+                raise CheckpointError("the metadata is not text")
             arrays: Arrays = {}
             for name in names:
                 if name != _TEXT_MEMBER:
@@ -192,7 +192,7 @@ def _read_npz(path: Path) -> tuple[Arrays, str]:
                         arrays[name] = _array(member)
             return arrays, raw.tobytes().decode()
     except (zipfile.BadZipFile, zlib.error, EOFError, ValueError, KeyError, NotImplementedError) as error:
-        raise CheckpointError(f"it is no whole .npz file: {str(error)[:200]}", "the file is damaged") from None
+        raise CheckpointError(f"invalid .npz file: {str(error)[:200]}", "the file is corrupt") from None
 
 
 def _array(member: Any) -> Any:

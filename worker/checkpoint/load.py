@@ -41,7 +41,15 @@ SMALLEST_LEASE_MS = 100
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """`model`: its id now; `step`: where training goes on; `size`: bytes of the file."""
+    """The result of loading a checkpoint.
+
+    Attributes:
+        name: The model's name.
+        model: The model's new id.
+        generation: The model's generation, which each load increases.
+        step: The step from which training resumes.
+        size: The size of the file in bytes.
+    """
 
     name: str
     model: int
@@ -139,7 +147,7 @@ class Loader:
                     if described.open:
                         return described  # opening the model ended the lease
                 raise FailedPrecondition(
-                    f"the lease of this load ended: {error.cause}",
+                    f"the lease of this load expired: {error.cause}",
                     "this process was paused or disconnected for longer than its lease; load the checkpoint again",
                 ) from None
             except ParameterServerError:

@@ -72,7 +72,7 @@ def test_it_says_what_is_held_and_the_command_which_then_works(folder: str, caps
     assert code == codes.OK, out
     assert "FORGETFUL" in out
     assert "index 8, of term 3" in out
-    assert "above index 8 may be lost for good" in out
+    assert "above index 8 may be lost permanently" in out
     assert forgetful(folder), "saying it accepts nothing"
     line = out.splitlines()[-1].strip()
     assert line == f"paramserver wal accept-loss --data-dir '{folder}' --group 1 --keep-up-to 8"
@@ -93,7 +93,7 @@ def test_another_index_is_refused_and_names_the_one_that_is_held(
     for index in ("7", "9"):
         code, out = call(capsys, folder, "--keep-up-to", index)
         assert code == codes.REFUSED
-        assert f"holds everything up to index 8, not {index}" in out
+        assert f"has entries up to index 8, not {index}" in out
         assert "--keep-up-to 8" in out
     assert forgetful(folder)
 
@@ -105,7 +105,7 @@ def test_a_sound_replica_an_unknown_one_and_a_lost_vote_are_refused(
         code, out = call(capsys, folder, *words)
         assert (code, "not forgetful" in out) == (codes.REFUSED, True)
         code, out = call(capsys, folder, *words, group=7)
-        assert (code, "no replica of group 7; it holds 1, 2" in out) == (codes.USAGE, True)
+        assert (code, "no replica of group 7; it has groups 1, 2" in out) == (codes.USAGE, True)
     rot(folder, Kind.HARD_STATE)
     for words in ((), ("--keep-up-to", "9")):
         code, out = call(capsys, folder, *words)

@@ -111,22 +111,22 @@ def changed(said: dict[str, Any], *where: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (("kind", "something else"), "no checkpoint of paramserver"),
-        (("version", 4), "version 4, this program reads 1 to 3"),
+        (("kind", "something else"), "not a paramserver checkpoint"),
+        (("version", 4), "version 4; this program reads 1 to 3"),
         (("unfinished", [[0, 1 << 40]]), "invalid blocks of an unfinished step"),
         (("unfinished", [[0, 1]]), "'unfinished/0' is missing"),
-        (("step", -1), "steps or digests that cannot be"),
-        (("step", 2.5), "steps or digests that cannot be"),
+        (("step", -1), "invalid steps or digests"),
+        (("step", 2.5), "invalid steps or digests"),
         (("learning_rates", [[3, -1.0]]), "learning rate"),
-        (("learning_rates", [[5, 0.1], [3, 0.1]]), "cannot be"),
-        (("learning_rates", [["a", 0.1]]), "cannot be"),
+        (("learning_rates", [[5, 0.1], [3, 0.1]]), "invalid steps"),
+        (("learning_rates", [["a", 0.1]]), "invalid steps"),
         (("model", "name", "../up"), "no path"),
         (("model", "ranks", 10_000), "ranks"),
         (("model", "ranks", "2"), "numbers expected"),
         (("model", "optimizer", {"kind": "magic"}), "cannot be read"),
         (("model", "optimizer", "beta1", 1.5), "beta1"),
         (("model", "tensors", [["file", [1 << 40, 1 << 40]]]), "tensors"),
-        (("model", "tensors", [["file", [40, 51]]]), "does not belong to it"),
+        (("model", "tensors", [["file", [40, 51]]]), "is unexpected"),
         (("model", "block_bytes", 8192), "expected"),
         (("digests", {}), "digest differs"),
         (("model", None), "cannot be read"),
@@ -142,7 +142,7 @@ def test_a_description_that_is_wrong_is_refused(change: tuple[Any, ...], message
     ("spoil", "message"),
     [
         (lambda arrays: arrays.pop("scalar"), "'scalar' is missing"),
-        (lambda arrays: arrays.update(more=np.zeros(3, np.float32)), "'more' does not belong to it"),
+        (lambda arrays: arrays.update(more=np.zeros(3, np.float32)), "'more' is unexpected"),
         (lambda arrays: arrays.update(scalar=np.float64(1.0)), r"expected \(\) float32, received \(\) float64"),
         (lambda arrays: arrays.update(file=arrays["file"].T), "expected"),
     ],
@@ -172,7 +172,7 @@ def test_foreign_files_are_refused(tmp_path: Path, suffix: str) -> None:
         np.savez(path, w=np.zeros(3))
     else:
         save_file({"w": np.zeros(3, np.float32)}, path)
-    with pytest.raises(CheckpointError, match="no checkpoint of paramserver"):
+    with pytest.raises(CheckpointError, match="not a paramserver checkpoint"):
         read(path)
 
 
@@ -181,7 +181,7 @@ def test_pickles_and_compressed_members_are_never_read(tmp_path: Path) -> None:
     write(path, made())
     with zipfile.ZipFile(path, "a") as archive, archive.open("evil.npy", "w") as member:
         np.lib.format.write_array(member, np.array([{}], object), allow_pickle=True)
-    with pytest.raises(CheckpointError, match=r"whole \.npz"):
+    with pytest.raises(CheckpointError, match=r"invalid \.npz"):
         read(path)
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("/paramserver.npy", b"0" * 10_000)
@@ -207,9 +207,9 @@ def test_a_write_that_fails_leaves_what_was_there(tmp_path: Path, monkeypatch: p
 def test_paths_are_checked_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "folder.npz").mkdir()
     for name, reading, message in (
-        ("a.pickle", False, "unknown kind"),
+        ("a.pickle", False, "unknown file extension"),
         ("none/a.npz", False, "does not exist"),
-        ("folder.npz", False, "is a folder"),
+        ("folder.npz", False, "is a directory"),
         ("a.npz", True, "does not exist"),
         ("folder.npz", True, "not a file"),
     ):

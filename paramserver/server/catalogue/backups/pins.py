@@ -26,10 +26,10 @@ def place(model: Model, command: PinModel, session: SessionId, models: Iterable[
     if not model.open:
         return model, refusal(Reason.CONFLICT, f"model {model.spec.name!r} is not open: it has no values yet")
     if command.step >= STEP_MAX:
-        return model, refusal(Reason.INVALID, f"step {command.step} is beyond any")
+        return model, refusal(Reason.INVALID, f"step {command.step} is too large")
     held = model.pinned
     if held is not None:
-        message = f"version {held.step} of model {model.spec.name!r} is being saved by another"
+        message = f"version {held.step} of model {model.spec.name!r} is being saved by another client"
         return model, refusal(Reason.CONFLICT, message, holder=held.session)
     if sum(one.pinned is not None for one in models) >= PINS_MAX:
         return model, refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's bound")
@@ -43,10 +43,10 @@ def cut(models: Mapping[ModelId, Model], command: TakeCut) -> list[Model] | Answ
     for wish in command.pins:
         model = models.get(wish.model)
         if model is None or model.generation != wish.generation or not model.open:
-            return refusal(Reason.CONFLICT, f"model {wish.model} came or went meanwhile")
+            return refusal(Reason.CONFLICT, f"model {wish.model} was created or deleted in the meantime")
         held = model.pinned
         if held is not None and held.session != command.session:
-            message = f"version {held.step} of model {model.spec.name!r} is being saved by another"
+            message = f"version {held.step} of model {model.spec.name!r} is being saved by another client"
             return refusal(Reason.CONFLICT, message, holder=held.session)
         number = model.pin.number + 1 if model.pin is not None else 1
         changed.append(replace(model, pin=Pin(number, wish.step, command.session)))
@@ -56,7 +56,7 @@ def cut(models: Mapping[ModelId, Model], command: TakeCut) -> list[Model] | Answ
 def advance(model: Model, command: PinAdvanced) -> tuple[Model, Answer]:
     now = model.pinned
     if now is None or now.number != command.number:
-        return model, refusal(Reason.STALE_LEASE, f"pin {command.number} is over")
+        return model, refusal(Reason.STALE_LEASE, f"pin {command.number} has expired")
     placing = now.stage is PinStage.PLACING
     fits = {
         PinStage.PLACING: placing and now.step < command.step < STEP_MAX,
@@ -74,5 +74,5 @@ def release(model: Model, command: ReleasePin, session: SessionId) -> tuple[Mode
     if now is None or now.number != command.number:
         return model, Answer(ok=True)  # it is over
     if now.session != session:
-        return model, refusal(Reason.STALE_LEASE, f"pin {now.number} is not yours", holder=now.session)
+        return model, refusal(Reason.STALE_LEASE, f"pin {now.number} belongs to another session", holder=now.session)
     return replace(model, pin=replace(now, stage=PinStage.ENDED)), Answer(ok=True)
