@@ -1,5 +1,5 @@
-"""The log on a full copy-on-write file system, where overwriting needs space too (W5 disk-reserve), and the space that
-it returns after a delete."""
+"""Disk use of the log: on a full copy-on-write file system, where overwriting needs space too (W5 disk-reserve), after
+a delete, and at a start."""
 
 import contextlib
 import errno
@@ -14,9 +14,12 @@ from paramserver.consensus.storage.errors import StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import Creation, GroupAppend
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
+from paramserver.consensus.storage.wal.recovery import Reader, read_log
 from paramserver.consensus.storage.wal.wal import Wal
 from tests.storage.logs import (
     CONFIGURATION,
+    DIRECTORY,
+    IDENTITY,
     OPTIONS,
     append,
     entries,
@@ -161,3 +164,17 @@ def test_files_for_recycling_are_deleted_when_the_state_shrinks() -> None:
         kept.append(len(segment_files(disk)) - empty)
     assert kept[0] > 10
     assert kept[1] == 1
+
+
+def test_a_start_reads_spare_files_once_and_retired_ones_not_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = MemoryFileSystem()
+    wal, _ = open_log(disk)
+    wal.write([append(1, 1, 1000, size=900), install(1, 1000)])
+    wal.sync()
+    wal.release(1, 1001)
+    wal.prepare()
+    loaded, load = [], Reader._load
+    monkeypatch.setattr(Reader, "_load", lambda self, number: loaded.append(number) or load(self, number))
+    assert read_log(disk, DIRECTORY, IDENTITY).groups[1].snapshot.index == 1000
+    assert len(segment_files(disk)) > 10
+    assert len(loaded) == len(set(loaded)) == 3  # the newest segment, the spare and the reserve
