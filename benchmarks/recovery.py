@@ -149,7 +149,7 @@ def table(result: dict[str, Any]) -> str:
             one["data_mb"],
             one["read_s"],
             one["recovery_s"],
-            one["recovery_s"] / one["read_s"],
+            round(one["recovery_s"] / one["read_s"], 2),
             one["first_step_s"],
         )
         for number, one in enumerate(result["kills"], start=1)

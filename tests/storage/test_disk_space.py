@@ -172,9 +172,11 @@ def test_a_start_reads_spare_files_once_and_retired_ones_not_at_all(monkeypatch:
     wal.write([append(1, 1, 1000, size=900), install(1, 1000)])
     wal.sync()
     wal.release(1, 1001)
+    wal.write([append(1, 1001, 1070, size=900)])  # The head of the next segment does not list the released ones.
+    wal.sync()
     wal.prepare()
     loaded, load = [], Reader._load
     monkeypatch.setattr(Reader, "_load", lambda self, number: loaded.append(number) or load(self, number))
     assert read_log(disk, DIRECTORY, IDENTITY).groups[1].snapshot.index == 1000
     assert len(segment_files(disk)) > 10
-    assert len(loaded) == len(set(loaded)) == 3  # the newest segment, the spare and the reserve
+    assert len(loaded) == len(set(loaded)) <= 6  # the segments of the last append, the spare and the reserve
