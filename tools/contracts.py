@@ -1,8 +1,4 @@
-"""An import-linter contract: of our own packages, these modules import only those.
-
-The contracts that come with import-linter name what is forbidden; this one names what is allowed, so that a module
-added later is shut out until someone opens the door for it.
-"""
+"""Import-linter contracts that the tool itself does not have."""
 
 from typing import Any
 
@@ -15,6 +11,11 @@ def within(module: str, packages: set[str]) -> bool:
 
 
 class MayImportOnly(Contract):
+    """Of our own packages, `importers` import only `allowed`.
+
+    The built-in contracts name what is forbidden. This one names what is allowed, so it also covers future modules.
+    """
+
     importers: Any = fields.SetField(subfield=fields.StringField())
     allowed: Any = fields.SetField(subfield=fields.StringField())
 
@@ -38,3 +39,30 @@ class MayImportOnly(Contract):
         for detail in check.metadata["broken"]:
             where = f"{detail['importer']}:{detail['line_number']}"
             output.print_error(f"{where} imports {detail['imported']}; allowed: {allowed}", bold=False)
+
+
+class NoCycles(Contract):
+    """No module of `packages` imports itself through other modules, even under `TYPE_CHECKING` or in a function.
+
+    The built-in `acyclic_siblings` treats each subpackage as one unit. That rejects a feature whose records are
+    imported by a shared module while its request handlers import that module.
+    """
+
+    packages: Any = fields.SetField(subfield=fields.StringField())
+
+    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
+        packages = set(self.packages)
+        if missing := sorted(packages - graph.modules):
+            raise ValueError(f"no such module: {', '.join(missing)}")
+        cycles = {
+            frozenset(chain): (source, *chain)
+            for source in sorted(graph.modules)
+            if within(source, packages)
+            for target in sorted(graph.find_modules_directly_imported_by(source))
+            if (chain := graph.find_shortest_chain(target, source))
+        }
+        return ContractCheck(kept=not cycles, metadata={"cycles": list(cycles.values())})
+
+    def render_broken_contract(self, check: ContractCheck) -> None:
+        for cycle in check.metadata["cycles"]:
+            output.print_error(" -> ".join(cycle), bold=False)

@@ -33,6 +33,7 @@ WRONG = {
     "consensus: simulation, runtime": ("consensus/storage", "paramserver.consensus.runtime"),
     "packages: cli, lab": ("paramserver/server/rpc", "paramserver.worker.data"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),
+    "shard and catalogue have no": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
     "worker imports only itself": ("worker/data", "paramserver.server.known_answers"),
     "worker: adapters, client": ("worker/transport", "paramserver.worker.push"),
     "what both ends share": ("paramserver/wire", "paramserver.consensus.core"),
@@ -51,6 +52,10 @@ def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     shutil.copy(ROOT / "pyproject.toml", copy)
     for number, (folder, module) in enumerate(WRONG.values()):
         (copy / folder / f"wrong{number}.py").write_text(f"def late() -> None:\n    import {module}\n")
+    # A cycle needs the way back too. An import that only type checkers see counts.
+    back = f"paramserver.server.catalogue.rounds.wrong{list(WRONG).index('shard and catalogue have no')}"
+    with (copy / "paramserver/server/catalogue/leader.py").open("a") as file:
+        file.write(f"if TYPE_CHECKING:\n    import {back}\n")
     done = run(str(BIN / "lint-imports"), "--no-cache", cwd=copy)
     assert done.returncode == 1, done.stdout + done.stderr
     _, *parts = re.split(r"\n(.+)\n-+\n", done.stdout.split("\nBroken contracts\n", 1)[1])

@@ -126,7 +126,7 @@ class CatalogueLeader:
         told: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
     ) -> None:
-        """`told()`: where nodes say they are, and who has surely moved (`catalogue.moved`).
+        """`told()`: where nodes say they are, and who has surely moved (`placement.moved`).
         `node_client(term)`: reaches nodes in one term; without it nodes and replicas stay as they are. Without
         `confirm` reads here are not linearizable. `lacking(name)`: nodes that do not know an optimizer or codec."""
         self._machine = machine
@@ -436,7 +436,7 @@ class CatalogueLeader:
         moving = leadership.administration.mover.troubles() if leadership.administration is not None else []
         return leadership.reconciler.troubles() + moving
 
-    # --- for `changes` and `lifecycle`
+    # --- for the features (`interface.py`)
 
     def require_leadership(self) -> Leadership:
         """Raises the `Refusal` that says who leads."""

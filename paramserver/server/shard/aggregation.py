@@ -12,16 +12,18 @@ and apply decides which counts. Must not know: leadership (`leader.py` drops and
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import field, replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.server.shard.encodings import EncodedBlock
 from paramserver.server.shard.open_sum import Complete, OpenSum, SumFailure, Summed
+from paramserver.server.shard.proposer import Proposer
 from paramserver.server.shard.releases import Releases
 from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, Updated
+from paramserver.server.shard.spectator import Spectator
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.streams import PushStream, StreamState
 from paramserver.wire.codecs import Codec
@@ -30,9 +32,6 @@ from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus, PushFrame,
 from paramserver.wire.gradient_codecs import check_size
 from paramserver.wire.plan import decode_plan, disagreement
 from paramserver.wire.spec import Mode
-
-if TYPE_CHECKING:
-    from paramserver.server.shard.leader import ShardLeader
 
 SUM_THREAD = "sum"
 OF_OLD_STATE = frozenset({Reason.FAR_AHEAD, Reason.OUT_OF_ORDER})
@@ -66,10 +65,27 @@ class Round:
     """Streams to answer, each with whether it wants the weights."""
 
 
+class AggregatorHost(Proposer, Protocol):
+    """What an aggregator needs from its group's leader."""
+
+    spectator: Spectator
+
+    @property
+    def takes(self) -> bool: ...
+
+    def count(self, name: str) -> None: ...
+
+    def alarm(self, message: str) -> None: ...
+
+    def confirm(self, done: Callable[[bool], None]) -> None: ...
+
+    def values_changed(self) -> None: ...
+
+
 class GradientAggregator:
     """Of one model. `window`: how many blocks may have open sums."""
 
-    def __init__(self, shard: Shard, leader: ShardLeader, *, window: int) -> None:
+    def __init__(self, shard: Shard, leader: AggregatorHost, *, window: int) -> None:
         self.shard = shard
         self.info: ShardInfo = shard.info
         """As last reported by the listener. The apply thread may have applied the next view already, and a contribution

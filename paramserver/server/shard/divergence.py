@@ -14,26 +14,43 @@ brings another.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from paramserver.consensus.core.interface import ReplicaId
+from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import WorkerThreads
 from paramserver.server.shard.digests import DigestExchange, Verdict, decode_verdict
+from paramserver.server.shard.effects import Effects
 from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.options import LeaderOptions
+from paramserver.server.shard.reads import Reads
 from paramserver.server.shard.results import Updated
 from paramserver.server.shard.scrubbing import Finding, Scrubber
-
-if TYPE_CHECKING:
-    from paramserver.server.shard.leader import ShardLeader
 
 NOTES_A_TICK = 4
 """Notes that a follower sends by itself in one tick, at most."""
 
 
+class MonitorHost(Protocol):
+    """What the monitor needs from its group's listener."""
+
+    effects: Effects
+    options: LeaderOptions
+    reads: Reads
+
+    def handle(self) -> GroupHandle: ...
+
+    def count(self, name: str) -> None: ...
+
+    def alarm(self, message: str) -> None: ...
+
+    def stand_still(self) -> None: ...
+
+
 class DivergenceMonitor:
     """Of one replica; `host` is its group's listener."""
 
-    def __init__(self, host: ShardLeader, machine: ShardMachine, replica: ReplicaId, threads: WorkerThreads) -> None:
+    def __init__(self, host: MonitorHost, machine: ShardMachine, replica: ReplicaId, threads: WorkerThreads) -> None:
         self._host = host
         self._machine = machine
         self._replica = replica

@@ -6,15 +6,17 @@ Apply checks by its epoch that the sender holds the init lease; this code does n
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
 from paramserver.server.known_answers import UNFINISHED
 from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
 from paramserver.server.shard.open_sum import Complete
+from paramserver.server.shard.proposer import Proposer
 from paramserver.server.shard.results import Rejected, RejectReason, Stored
 from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.streams import InitialStream, StreamState
@@ -25,9 +27,6 @@ from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockFrame, BlockStatus, 
 from paramserver.wire.layout import FLOAT
 from paramserver.wire.listing import listed
 
-if TYPE_CHECKING:
-    from paramserver.server.shard.leader import ShardLeader
-
 
 class Initialization:
     """Takes one stream's values through sum thread and log."""
@@ -36,14 +35,16 @@ class Initialization:
         self,
         stream: InitialStream,
         shard: Shard,
-        leader: ShardLeader,
+        leader: Proposer,
         *,
         in_flight_max: int,
+        lacking: Callable[[str], Sequence[NodeId]],
     ) -> None:
         self._stream = stream
         self._shard = shard
         self._leader = leader
         self._in_flight_max = in_flight_max
+        self._lacking = lacking
 
     def try_held(self) -> None:
         stream = self._stream
@@ -87,7 +88,7 @@ class Initialization:
             slots = self._shard.slots
             expected = f"0 to {slots}, with the optimizer's numbers beside part 0" if info.create.loaded else "0"
             raise invalid("part", expected, problem)
-        if frame.part == NEXT_WEIGHTS_PART and (lacking := self._leader.lacking(UNFINISHED)):
+        if frame.part == NEXT_WEIGHTS_PART and (lacking := self._lacking(UNFINISHED)):
             nodes = listed((f"node {node}" for node in lacking), ", ")
             raise Refusal(
                 Reason.CONFLICT,

@@ -142,6 +142,7 @@ class ShardLeader:
             shard,
             self,
             in_flight_max=self.options.initial_blocks_in_flight,
+            lacking=self.lacking,
         )
         self.effects.post(sink.reply, stream_open(info, self._term))
         self.effects.flush()

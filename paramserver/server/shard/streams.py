@@ -10,13 +10,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import Protocol, TypeAlias
 
 from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import BlockFrame, Hello, PushFrame
-
-if TYPE_CHECKING:
-    from paramserver.server.shard.leader import ShardLeader
 
 Admitted: TypeAlias = Callable[[], None]
 
@@ -38,10 +35,18 @@ class StreamState(Enum):
     ENDED = 3
 
 
+class StreamOwner(Protocol):
+    """The leader, as far as a stream calls it."""
+
+    def offered(self, stream: Stream) -> None: ...
+
+    def closed(self, stream: Stream) -> None: ...
+
+
 class Stream:
     """What push streams and streams of initial values share."""
 
-    def __init__(self, leader: ShardLeader, hello: Hello, sink: Sink) -> None:
+    def __init__(self, leader: StreamOwner, hello: Hello, sink: Sink) -> None:
         self._leader = leader
         self.hello = hello
         self.sink = sink

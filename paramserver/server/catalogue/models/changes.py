@@ -7,9 +7,8 @@ sequence number is not checked a second time. Must not know: how commands travel
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from paramserver.server.catalogue.commands import ChangeRate, PinModel, ReleasePin
+from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Caller
@@ -20,14 +19,11 @@ from paramserver.wire.errors import Reason, Refusal, refuse_problems
 from paramserver.wire.frames import STEP_MAX
 from paramserver.wire.spec import float32, rate_problems
 
-if TYPE_CHECKING:
-    from paramserver.server.catalogue.leader import CatalogueLeader
-
 
 class Changes:
     """All methods raise `Refusal`."""
 
-    def __init__(self, leader: CatalogueLeader) -> None:
+    def __init__(self, leader: ClientRequests) -> None:
         self._leader = leader
 
     async def set_learning_rate(

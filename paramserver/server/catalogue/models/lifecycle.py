@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import (
@@ -21,22 +21,20 @@ from paramserver.server.catalogue.commands import (
     PublishVersion,
     RollBack,
 )
+from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.mismatch import mismatch
 from paramserver.server.catalogue.models.table import load_problems
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
-from paramserver.server.catalogue.state import Model, ModelId
+from paramserver.server.catalogue.state import Model, ModelId, SessionId
 from paramserver.server.known_answers import DISCARD, PARTS, needed
 from paramserver.server.shard.commands import Loaded, OpenShard
 from paramserver.wire.errors import Reason, Refusal, refuse_problems
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import ModelSpec
 from paramserver.wire.versions import whole_name
-
-if TYPE_CHECKING:
-    from paramserver.server.catalogue.leader import CatalogueLeader
 
 LOADING_RETRY_MS = 200
 """When to ask again for a model whose name is being loaded."""
@@ -53,10 +51,22 @@ class InitializationClaim:
     lease_ends_ms: int = 0
 
 
+class LifecycleHost(ClientRequests, Protocol):
+    """What `Lifecycle` needs from the leader."""
+
+    cutting: asyncio.Lock
+
+    def held(self, model: ModelId) -> bytes: ...
+
+    def holder(self, session: SessionId) -> str: ...
+
+    def lease_ends_in_ms(self, key: LeaseKey) -> int: ...
+
+
 class Lifecycle:
     """All methods raise `Refusal`."""
 
-    def __init__(self, leader: CatalogueLeader, machine: CatalogueMachine) -> None:
+    def __init__(self, leader: LifecycleHost, machine: CatalogueMachine) -> None:
         self._leader = leader
         self._machine = machine
 

@@ -11,21 +11,19 @@ import asyncio
 import contextlib
 import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import SetRoster
+from paramserver.server.catalogue.interface import LeaderView
 from paramserver.server.catalogue.rounds.readiness import Readiness, Standing
 from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
-from paramserver.server.catalogue.sessions import Caller
+from paramserver.server.catalogue.sessions import Answer, Caller
 from paramserver.server.catalogue.state import Member, Model, ModelId, Round
 from paramserver.server.shard.commands import HoldShard, SetView
 from paramserver.wire.block_runs import blocks_in, runs_of
 from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.spec import WEIGHT_MAX, Mode
-
-if TYPE_CHECKING:
-    from paramserver.server.catalogue.leader import CatalogueLeader
 
 log = logging.getLogger(__name__)
 
@@ -45,10 +43,22 @@ class Answered:
     begin_with: int
 
 
+class RoundsHost(LeaderView, Protocol):
+    """What `Rounds` needs from the leader."""
+
+    def now_ms(self) -> int: ...
+
+    async def commit(self, command: SetRoster) -> Answer: ...
+
+    def renew(
+        self, caller: Caller, model: ModelId, rank: int, lease_epoch: int, initialization_epoch: int
+    ) -> object: ...
+
+
 class Rounds:
     """All methods raise `Refusal`."""
 
-    def __init__(self, leader: CatalogueLeader) -> None:
+    def __init__(self, leader: RoundsHost) -> None:
         self._leader = leader
         self._readiness = Readiness()
         self._changed = asyncio.Event()

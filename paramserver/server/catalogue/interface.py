@@ -1,0 +1,40 @@
+"""The parts of the metadata group's leader that several features use. `CatalogueLeader` implements and documents them.
+
+A feature extends one of these protocols with whatever else it needs, and never imports the leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from paramserver.consensus.core.interface import NodeId
+from paramserver.server.catalogue.commands import ClientCommand
+from paramserver.server.catalogue.ranks.leases import LeaseKey
+from paramserver.server.catalogue.reconciler import ShardReconciler
+from paramserver.server.catalogue.sessions import Answer, Caller
+from paramserver.server.catalogue.state import Model, ModelId
+
+
+class CurrentTerm(Protocol):
+    reconciler: ShardReconciler
+
+
+class LeaderView(Protocol):
+    """What the leader knows. `require_leadership` and `describe` raise `Refusal` on other nodes."""
+
+    def require_leadership(self) -> CurrentTerm: ...
+
+    def describe(self, *, model: ModelId) -> Model: ...
+
+    def lacking(self, feature: str, /) -> Sequence[NodeId]: ...
+
+
+class ClientRequests(LeaderView, Protocol):
+    """Commits commands in a client's session, and starts the leases that they grant."""
+
+    def answered(self, caller: Caller) -> bool: ...
+
+    async def commit_for(self, caller: Caller, command: ClientCommand) -> Answer: ...
+
+    def renewed(self, key: LeaseKey) -> None: ...
