@@ -230,8 +230,8 @@ def test_a_reader_with_a_limited_token_learns_that_its_model_was_deleted(cluster
         owner.model("deleted", ZEROS, optimizer=paramserver.sgd(1.0), initial=ZEROS).close()
         model = client.model("deleted")
         owner.delete("deleted")
-        with pytest.raises(paramserver.errors.NotFound):
-            model.pull()
+        with pytest.raises(paramserver.errors.NotFound):  # a follower that lags may still serve the model
+            cluster.wait_for(lambda: model.pull() is None, "the pull to fail", 60)
 
 
 def test_the_path_of_gradients_and_weights_asks_for_the_model_too(cluster: Cluster, folder: Path) -> None:
