@@ -150,11 +150,12 @@ def table(result: dict[str, Any]) -> str:
             one["read_s"],
             one["recovery_s"],
             round(one["recovery_s"] / one["read_s"], 2),
+            one["recovery_cpu_s"],
             one["first_step_s"],
         )
         for number, one in enumerate(result["kills"], start=1)
     ]
-    head = ("Kill", "Data directories (MB)", "Read (s)", "Recovery (s)", "Recovery / read", "Next step (s)")
+    head = ("Kill", "Data directories (MB)", "Read (s)", "Recovery (s)", "Recovery / read", "CPU (s)", "Next step (s)")
     others = [
         (f"Step, median of {result['steps']}", result["step_s"]),
         (f"Step, longest of {result['steps']}", result["step_s_max"]),
