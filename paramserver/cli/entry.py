@@ -50,7 +50,7 @@ COMMANDS = (
     Command("worker", "train a bundled network as one rank", "paramserver.cli.worker"),
     Command("launch", "run N copies of a training script and restart those that fail", "paramserver.cli.launch"),
     Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.certs"),
-    Command("status", "nodes, groups, leaders, versions, digests", "paramserver.cli.status"),
+    Command("status", "show nodes, groups, models and load", "paramserver.cli.status"),
     Command("health", "exit with 0 only if every group has a working leader", "paramserver.cli.health"),
     Command("node list", "list the nodes and their states", "paramserver.cli.nodes:LIST"),
     Command("node add", "admit a server that was started with --join", "paramserver.cli.nodes:ADD"),
