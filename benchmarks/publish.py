@@ -132,8 +132,10 @@ def deltas(size: Size) -> tuple[dict[str, Any], dict[str, float | None]]:
         flat, delta_size = last.delta
         began = time.perf_counter()
         same &= held.lead_on([Delta(flat.view(np.uint8)[:delta_size])], last.size, last.named)
+        found = held.taken(last.size)
         applied_ms = (time.perf_counter() - began) * 1000
-        same &= held.taken(last.size)[0].raw.tobytes() == weights.raw.tobytes()
+        same &= found.raw.tobytes() == weights.raw.tobytes()
+        del found  # its memory is reused only if nothing refers to it
         rows.append({"bytes": delta_size, "made_ms": round(made_ms, 2), "applied_ms": round(applied_ms, 2)})
     figures: dict[str, float | None] = {
         "smaller": round(size.elements * 2 / statistics.median(one["bytes"] for one in rows), 1),
