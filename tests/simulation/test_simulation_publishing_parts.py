@@ -14,7 +14,7 @@ MET = ("publisher killed", "versions published", "versions read", "versions roll
 def test_all_parts_of_a_version_follow_the_same_one(monkeypatch: pytest.MonkeyPatch) -> None:
     # A run publishes a handful of versions under faults: at the usual rate most runs meet no rollback.
     monkeypatch.setattr("paramserver.lab.simulation.publishing_parts.ROLLBACK_PERCENT", 50)
-    reports = [run_parts_seed(seed) for seed in (4, 7)]
+    reports = [run_parts_seed(seed) for seed in (1, 4, 7)]
     for report in reports:
         report.raise_if_failed()
     assert not [what for what in MET if not any(report.counts.get(what) for report in reports)]
