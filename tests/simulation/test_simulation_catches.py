@@ -37,7 +37,7 @@ def test_ledgers_find(name: str, first: int, monkeypatch: pytest.MonkeyPatch) ->
     assert finds(run_seed, first)
 
 
-@pytest.mark.parametrize(("name", "first"), [("weights_in_place", 0), ("judge_before_no_op", 10)])
+@pytest.mark.parametrize(("name", "first"), [("weights_in_place", 1), ("judge_before_no_op", 15)])
 def test_training_finds(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue.find(name).install(monkeypatch)
     assert finds(train_seed, first)

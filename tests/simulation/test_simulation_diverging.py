@@ -23,7 +23,7 @@ def flips(*, leads: bool) -> tuple[MemoryFlip, ...]:
 def ran(seeds: range, plan: tuple[Fault, ...] = (), *, leads: bool) -> Counter[str]:
     counts: Counter[str] = Counter()
     for seed in seeds:
-        report = run_seed(seed, plan=plan, size=(3, 2, 3), flips=flips(leads=leads))
+        report = run_seed(seed, plan=plan, nodes=3, flips=flips(leads=leads))
         report.raise_if_failed()
         counts.update(report.counts)
         counts.update(report.faults)

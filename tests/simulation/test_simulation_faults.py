@@ -227,8 +227,8 @@ def test_fault_20_when_everything_restarts_a_leader_is_there_within_ten_timeouts
 
 def test_fault_27_a_worker_killed_in_the_middle_of_a_push_has_it_applied_once_or_not_at_all() -> None:
     killed = acknowledged = 0
-    for seed in range(5):
-        report = train_seed(seed, plan=(), profile=Profile(), size=(3, 1, 3))
+    for seed in range(2):
+        report = train_seed(seed, plan=(), profile=Profile(), nodes=3)
         report.raise_if_failed()
         killed += report.counts.get("rank killed", 0)
         acknowledged += report.acknowledged

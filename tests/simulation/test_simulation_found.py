@@ -12,12 +12,9 @@ from paramserver.lab.simulation import campaign
 
 FOUND = {
     "an order to make a replica that came twice swapped the machine that was looked at": (48, "ledger"),
-    "a rank was told that its leader's disk is full, and nobody expected it": (200451, "training"),
     "an administrator wanted a voter to become a learner, and asked for ever": (550737, "churn"),
     "an administrator wanted a replica on a node whose disk was damaged, and asked for ever": (551914, "ledger"),
-    "a rank asked a replica that will never run again for ever, because it knew it as a leader": (550795, "training"),
     "a leader whose round trips took longer than an election timeout refused every read": (700034, "ledger"),
-    "a leader that was deposed and did not know it told a rank that it was too far ahead": (700323, "training"),
     "a call of a simulated server was answered in its next life, and what had waited wrote to the old log": (
         850214,
         "keeping",

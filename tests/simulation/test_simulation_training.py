@@ -1,4 +1,4 @@
-"""Training on a simulated cluster: shards behind real consensus, ranks that retry, crash and come back.
+"""Training on a simulated cluster: the whole system, with workers that retry early, crash and restart.
 
 Whatever happens, every version of every block that a rank is given, and the final state on every replica, has the bits
 of a plain numpy run without servers. A failing seed prints itself, its faults and its trace;
@@ -18,10 +18,10 @@ MET = (
     "kill",
     "power cut",
     "rank killed",
+    "rank: deadline",
     "rank: DUPLICATE",
     "rank: NOT_LEADER",
     "rank: VIEW_CHANGED",
-    "rank: pulled",
     "pushes repeated",
     "sums dropped",
     "streams parked",
@@ -78,7 +78,7 @@ def test_a_step_sent_again_counts_once() -> None:
     )
     repeated = 0
     for seed in range(8):
-        report = run_seed(seed, profile=slow_log, plan=kills, size=(3, 2, 3))
+        report = run_seed(seed, profile=slow_log, plan=kills, nodes=3)
         report.raise_if_failed()
         repeated += report.counts["pushes repeated"]
     assert repeated > 10

@@ -132,7 +132,14 @@ class Call:
     """One call over a line of its own."""
 
     def __init__(
-        self, caller: Caller, node: NodeId, method: str, timeout_s: float | None, metadata: Metadata = ()
+        self,
+        caller: Caller,
+        node: NodeId,
+        method: str,
+        timeout_s: float | None,
+        metadata: Metadata = (),
+        *,
+        lame: bool = False,
     ) -> None:
         self.client = ClientEnd()
         self._metadata = metadata
@@ -147,6 +154,7 @@ class Call:
             caller.random,
             rank_told=lambda: caller.later(0, lambda: self.client.ended(unavailable("the connection broke"))),
             server_told=self._hang_up,
+            lame=lame,
         )
         caller.keep(self._line)
         if self._line.broken:

@@ -23,8 +23,8 @@ import paramserver.consensus.simulation.case as ledgers
 import paramserver.consensus.simulation.churn as churn
 import paramserver.consensus.simulation.run as ledger_runs
 import paramserver.lab.simulation.recipe as recipe
-import paramserver.lab.simulation.run as training
 import paramserver.lab.simulation.system as system
+import paramserver.lab.simulation.training as training
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.shrink import Shrunk, shrink

@@ -21,6 +21,8 @@ class Course:
         self.cluster = cluster
         self.model = model.model
         self.training = training
+        self.blocks = {one.group: range(one.first_block, one.first_block + one.blocks) for one in model.shards}
+        """The blocks of each data group."""
         self.goal: int | None = None
         """Where its ranks rest; None: they go on and on."""
         self.first = model.loaded.step if model.loaded is not None else 0

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from collections.abc import Callable
 from typing import Any
 
 from paramserver.consensus.simulation.errors import Violated
@@ -44,6 +45,7 @@ class Reader:
         network: Network,
         known: KnownCluster,
         model: Description,
+        may_be_wrong: Callable[[int], bool],
     ) -> None:
         self._course = course
         self._name = name
@@ -51,6 +53,7 @@ class Reader:
         self._network = network
         self._known = known
         self._model = model
+        self._may_be_wrong = may_be_wrong
         self._reads = 0
         self._newest = 0
         """The highest version that was seen."""
@@ -115,7 +118,8 @@ class Reader:
         place = training.layout.block_slice(frame.block)
         expected = rounded(Codec(request.codec), training.at(frame.version)[place])
         came = decode(frame.codec, frame.payload, expected.size)
-        if came.tobytes() != expected.tobytes() or frame.crc != crc32c(frame.payload):
+        wrong = came.tobytes() != expected.tobytes() or frame.crc != crc32c(frame.payload)
+        if wrong and not self._may_be_wrong(request.group):
             raise Violated(
                 f"{self._name}: {what} gave block {frame.block}, version {frame.version}, with other bits than the "
                 "reference run"

@@ -17,7 +17,7 @@ from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS, stream
-from paramserver.lab.simulation.application import draw_codecs, values_digest
+from paramserver.lab.simulation.models import draw_codecs, values_digest
 from paramserver.lab.simulation.recipe_reference import Recipe
 from paramserver.lab.simulation.recipe_worker import RecipeWorker, Script
 from paramserver.lab.simulation.system import SystemLoad, run_load

@@ -33,8 +33,6 @@ from paramserver.wire.identity import ClusterIdentity, Metadata, checker
 if TYPE_CHECKING:
     from paramserver.lab.simulation.system import SystemLoad
 
-COMPARE_MS = 1000
-
 
 class Watched(CatalogueMachine):
     """Group 0's state machine. It reports each model after a command, on every replica."""
@@ -232,7 +230,7 @@ class SimulatedServer:
             counters=counters,
             save=self._save,
             on_alarm=system.alarm,
-            on_leading=lambda group, term: system.cluster.trace.add(f"n{node}", f"serves group {group} in term {term}"),
+            on_leading=lambda group, term: system.leading(node, group, term),
             blocking=_at_once,
         )
         self.shards = self._parts.shards
@@ -269,7 +267,7 @@ class SimulatedServer:
             return
         with self.loop.running():
             leader.tick(self._system.cluster.scheduler.now_us // MS)
-        self._host.later(COMPARE_MS * MS, "", lambda: self._compare_states(group, leader))
+        self._host.later(self._system.compare_ms * MS, "", lambda: self._compare_states(group, leader))
 
     def _save(self, told: pb.Directory) -> None:
         self._system.directories[self._node] = told

@@ -24,19 +24,18 @@ from paramserver.consensus.simulation.profile import draw_profile
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.consensus.simulation.wire import through_codec
-from paramserver.lab.simulation.application import draw_codecs, draw_spec, shard_digest
 from paramserver.lab.simulation.calls import Service
 from paramserver.lab.simulation.changer import SimulatedChanger
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.elastic import ElasticSteps, WholeSteps, draw_absences, draw_members, watch
 from paramserver.lab.simulation.line import Line, Lines
 from paramserver.lab.simulation.member import SimulatedMember
+from paramserver.lab.simulation.models import draw_codecs, draw_spec, shard_digest
 from paramserver.lab.simulation.operator import SimulatedOperator
 from paramserver.lab.simulation.outsider import SimulatedOutsider
-from paramserver.lab.simulation.rank import draw_deaths
 from paramserver.lab.simulation.reference import Training
 from paramserver.lab.simulation.server import SimulatedServer
-from paramserver.lab.simulation.worker import SimulatedWorker
+from paramserver.lab.simulation.worker import SimulatedWorker, draw_deaths
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import Move
@@ -50,18 +49,24 @@ from paramserver.wire.spec import Mode
 from paramserver.worker.transport.retry import JITTER
 
 STEPS_AFTER = 4
-COUNTED = (
-    "pushes_repeated",
-    "pushes_duplicate",
-    "sums_dropped",
-    "streams_parked",
-    "updates_refused",
-    "updates_held",
-)
 
 
 class SystemLoad:
     """`paramserver.consensus.simulation.cluster.Application`."""
+
+    fixed_steps: type[Training] = WholeSteps
+    """The reference run of a model with fixed ranks."""
+    compare_ms = 1000
+    """How often replicas compare their states."""
+    counted: tuple[str, ...] = (
+        "pushes_repeated",
+        "pushes_duplicate",
+        "sums_dropped",
+        "streams_parked",
+        "updates_refused",
+        "updates_held",
+    )
+    """The counters of data groups that the report includes."""
 
     def __init__(
         self,
@@ -83,7 +88,7 @@ class SystemLoad:
         source = stream(seed, "training")
         spec = draw_spec(source)
         elastic = mode is not Mode.FIXED
-        self._steps = ElasticSteps if elastic else WholeSteps
+        self._steps = ElasticSteps if elastic else self.fixed_steps
         spec, workers = draw_members(source, spec, mode) if elastic else (spec, spec.ranks)
         self.training: Training = self._steps(seed, *draw_codecs(seed, spec))
         self.lease_ms = source.choice((600, 1200) if elastic else (2500, 5000))
@@ -169,12 +174,15 @@ class SystemLoad:
         self._server(node.node).begin()
 
     def stopped(self, node: NodeId) -> None:
+        self._add_counters(node)
+        self._lines.node_gone(node)
+
+    def _add_counters(self, node: NodeId) -> None:
         server = self._servers.get(node)
         if server is not None:
             for leader in server.shards.values():
-                for name in COUNTED:
+                for name in self.counted:
                     self.cluster.counts[name.replace("_", " ")] += leader.counters[name]
-        self._lines.node_gone(node)
 
     def crash_clients(self, source: random.Random) -> None:
         """Workers have deaths of their own."""
@@ -372,6 +380,13 @@ class SystemLoad:
         if model.loaded is None:
             return self._steps(self._seed, self.training.spec, self.training.codecs)
         return self._files[model.loaded.step, model.loaded.rates].resumed(model.loaded.step)
+
+    def leading(self, node: NodeId, group: GroupId, term: int) -> None:
+        self.cluster.trace.add(f"n{node}", f"serves group {group} in term {term}")
+
+    def may_be_wrong(self, group: GroupId) -> bool:
+        """Whether a replica of the group may serve wrong values, because a fault has changed its memory."""
+        return False
 
     def alarm(self, line: str) -> None:
         raise Violated(f"alarm: {line}")

@@ -8,6 +8,7 @@ whichever replica served it. A `Reader` checks further reads meanwhile. Must not
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
@@ -49,6 +50,8 @@ STEP_TIMEOUT_S = 10_000.0
 
 
 class SimulatedWorker:
+    network: type[SimulatedNetwork] = SimulatedNetwork
+
     def __init__(self, system: SystemLoad, rank: int) -> None:
         self.rank = rank
         self.life = 0
@@ -104,7 +107,7 @@ class SimulatedWorker:
         )
         self._system.cluster.trace.add(self.name, f"starts life {life}")
         with loop.running():
-            self._task = loop.create_task(self._run(SimulatedNetwork(caller)), name=self.name)
+            self._task = loop.create_task(self._run(self.network(caller)), name=self.name)
         self._task.add_done_callback(self._ended)
 
     def stand_still(self, for_ms: int) -> None:
@@ -202,6 +205,7 @@ class SimulatedWorker:
             network=network,
             known=cluster,
             model=described,
+            may_be_wrong=self._system.may_be_wrong,
         )
         reading = asyncio.create_task(reader.run(), name=f"reads of {self.name}")
         reading.add_done_callback(self._ended)
@@ -212,19 +216,34 @@ class SimulatedWorker:
         clock = asyncio.get_running_loop().time
         while True:
             step = engine.step
-            if tensors.flat.tobytes() != training.seen(self.rank, step).tobytes():
-                raise Violated(f"{self.name} begins step {step} with weights that are not version {step}")
+            self._check_weights(step, tensors, course)
             await asyncio.sleep(between(self._random, THINK_MS) * MS / 1_000_000)
             while course.goal is not None and step >= course.goal:
                 await asyncio.sleep(REST_S)
                 engine.check()
             gradient = training.gradient(self.rank, step, tensors.flat)
-            kind = training.kind(self.rank, step, 0)
+            kinds = [training.kind(self.rank, step, block) for block in range(training.layout.blocks)]
+            kind = PushKind.SKIP if PushKind.SKIP in kinds else PushKind.GRADIENT
+            empty = [block for block, one in enumerate(kinds) if one is PushKind.EMPTY]
             tensors.flat = np.full_like(tensors.flat, np.nan)
-            engine.begin(step, kind, None if kind is PushKind.SKIP else gradient, tensors)
+            engine.begin(step, kind, None if kind is PushKind.SKIP else gradient, tensors, empty)
             await engine.wait(Budget(STEP_TIMEOUT_S, f"step {step}", clock))
             self.step = engine.step
             course.step_done(self.rank, self.step)
+
+    def _check_weights(self, step: int, tensors: Tensors, course: Course) -> None:
+        if tensors.flat.tobytes() != course.training.seen(self.rank, step).tobytes():
+            raise Violated(f"{self.name} begins step {step} with other bits than version {step} of the reference run")
+
+
+def draw_deaths(source: random.Random, ranks: int, duration_ms: int) -> list[tuple[int, int, int]]:
+    """(at_ms, rank, away_ms) of workers that are killed and come back with their session."""
+    gap_ms = source.choice((300, 1000, 4000))
+    deaths, at_ms = [], source.randrange(100, 2000)
+    while at_ms < duration_ms:
+        deaths.append((at_ms, source.randrange(ranks), source.randrange(1, 400)))
+        at_ms += source.randrange(20, 2 * gap_ms)
+    return deaths
 
 
 async def without_threads(function: Callable[[], T]) -> T:

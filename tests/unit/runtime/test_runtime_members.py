@@ -536,7 +536,7 @@ def test_a_leader_whose_disk_stands_still_hands_over() -> None:
 
 
 def test_the_owner_hears_of_a_hand_over_that_a_stalled_disk_began() -> None:
-    """And of its end: what it holds back would never go on otherwise (`test_simulation_diverging.py`, seed 2)."""
+    """And of its end: what it holds back would never go on otherwise (found by `test_simulation_diverging.py`)."""
     cluster = Cluster()
     leader = cluster.leader()
     for node in cluster.nodes.values():

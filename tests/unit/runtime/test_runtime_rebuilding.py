@@ -70,7 +70,7 @@ def test_it_can_be_rebuilt_again_soon_after(heard: bool, monkeypatch: pytest.Mon
 
 def test_what_broke_off_is_asked_for_again_and_goes_on() -> None:
     """The log lacks nothing, so nobody else would begin again, and half of a file is kept for half a minute
-    (`test_simulation_diverging.py`, seed 20 with connections that break, of leaders)."""
+    (found by `test_simulation_diverging.py`)."""
     cluster = Cluster(options=NARROW)
     for start in range(0, 200, 10):
         cluster.commit(*numbered(10, start, 30_000))
@@ -103,8 +103,8 @@ def test_a_state_in_doubt_is_sent_to_nobody_who_is_merely_behind() -> None:
 
 
 def test_while_a_state_is_in_doubt_the_log_stays_for_who_is_behind() -> None:
-    """Without it he could have no opinion of his own, and nobody would ever be right (`test_simulation_diverging.py`,
-    seed 12)."""
+    """Without it he could have no opinion of his own, and nobody would ever be right (found by
+    `test_simulation_diverging.py`)."""
     cluster = Cluster(options=SMALL)
     cluster.commit(b"first")
     leader, third = cluster.leader(), cluster.followers()[-1].runtime.node

@@ -124,7 +124,7 @@ def found_odd_but_not_told() -> Replicas:
 
 
 def test_what_is_known_to_be_odd_puts_later_versions_in_no_doubt() -> None:
-    """`test_simulation_diverging.py`, seed 12: the third was behind, and was not filled because of the new doubt."""
+    """Found by `test_simulation_diverging.py`: the third was behind, and was not filled because of the new doubt."""
     replicas = found_odd_but_not_told()
     replicas.step(2)
     replicas.talk(2)

@@ -6,6 +6,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from paramserver.consensus.runtime.interface import ReadIndex, Refused
 from paramserver.server.shard.commands import SetView
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.errors import Reason, Refusal
@@ -161,6 +162,22 @@ def test_a_deposed_leader_drops_open_sums_and_ends_streams() -> None:
     assert node.log.pending == [], "a contribution to another tenure must not count"
     Rank(node, spec, 0).push(0, 0)
     assert len(node.log.pending) == 1
+
+
+@pytest.mark.parametrize(("leads", "reason"), [(True, Reason.FAR_AHEAD), (False, Reason.NOT_LEADER)])
+def test_a_leader_confirms_its_leadership_before_it_rejects_a_rank_as_too_far_ahead(
+    leads: bool, reason: Reason
+) -> None:
+    """The leader may be deposed without knowing it, and the rank may have made those steps with its successor."""
+    node, spec = started(ranks=1)
+    node.asked = []
+    rank = Rank(node, spec)
+    rank.push(5, 0)
+    assert rank.replies.refusal is None
+    (respond,) = node.asked
+    respond(ReadIndex(node.applied, 0) if leads else Refused(0, 0))
+    assert rank.replies.refusal is not None
+    assert rank.replies.refusal.reason is reason
 
 
 def test_what_comes_back_from_the_lane_after_the_tenure_is_ignored() -> None:

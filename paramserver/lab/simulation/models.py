@@ -1,0 +1,58 @@
+"""The model and codecs that a seed draws, and digests that compare the replicas of a data group."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+from paramserver.consensus.runtime.interface import StateMachine
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.schedule import stream
+from paramserver.lab.simulation.reference import Codecs
+from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.rank_values import RankValues
+from paramserver.wire.checksum import digest
+from paramserver.wire.optimizers import adam, momentum, sgd
+from paramserver.wire.spec import Codec, ModelSpec, TensorSpec
+
+
+def draw_spec(source: random.Random) -> ModelSpec:
+    """A model of a few small blocks."""
+    return ModelSpec(
+        name="simulated",
+        tensors=(TensorSpec("a", (37, 61)), TensorSpec("b", (source.randrange(1, 3000),)), TensorSpec("c", ())),
+        optimizer=source.choice((sgd(0.1), momentum(0.05, 0.9), adam(0.01))),
+        ranks=source.choice((1, 2, 2, 3)),
+        block_bytes=4096,
+    )
+
+
+def draw_codecs(seed: int, spec: ModelSpec) -> tuple[ModelSpec, Codecs]:
+    """In which the sums of a seed's run are logged, and its ranks push and have weights come back: each its own. From a
+    stream apart, so that a seed has the faults it always had."""
+    source = stream(seed, "codecs")
+    choice = (Codec.FP32, Codec.FP32, Codec.BF16, Codec.FP16)
+    logged = replace(spec, log_codec=source.choice(choice))
+    push, weights = (tuple(source.choice(choice) for _ in range(spec.ranks)) for _ in range(2))
+    return logged, Codecs(push, weights)
+
+
+def shard_digest(machine: StateMachine) -> bytes:
+    """Equal for equal states of a data group."""
+    if not isinstance(machine, ShardMachine):
+        raise Violated(f"not a shard: {machine!r}")
+    return digest(
+        part
+        for model, shard in sorted(machine.shards.items())
+        for part in (
+            repr((model, shard.info.create, shard.info.view, shard.info.open_epoch, shard.info.steps)).encode(),
+            *(known for block in shard.published for _, known in block.digests),
+            values_digest(shard.values),
+        )
+    )
+
+
+def values_digest(values: RankValues) -> bytes:
+    """Equal for equal gathers and tracked state."""
+    gathered = [(name, sorted(one.values.items()), one.complete) for name, one in values.gathered.items()]
+    return digest([repr((gathered, values.records)).encode()])
