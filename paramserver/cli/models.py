@@ -81,7 +81,7 @@ def say_if_missing(client: Client, name: str) -> None:
             if described.spec.mode is Mode.PUBLISHED and not described.published:
                 say(f"{escape(name)} has no version yet; waiting for one")
     except NotFound:
-        say(f"there is no {escape(name)} yet; waiting for it")
+        say(f"{escape(name)} does not exist yet; waiting for it")
 
 
 def say(line: str) -> None:
@@ -136,7 +136,7 @@ def _show(values: flags.Values) -> int:
     state = "open" if model.open else "without values"
     ranks = f"{spec.ranks} ranks"
     if spec.mode is not Mode.FIXED:
-        ranks = f"those of up to {spec.ranks} ranks that are held, at least {spec.min_workers}"
+        ranks = f"the live workers (at least {spec.min_workers}, at most {spec.ranks})"
     waits = []
     if spec.mode is Mode.ROUNDS:
         ready = f"{spec.min_workers} worker{'s are' if spec.min_workers > 1 else ' is'} ready"
@@ -182,7 +182,7 @@ def _save(values: flags.Values) -> int:
     if values["json"]:
         print(json.dumps({"model": values["MODEL"], **asdict(saved)}))
     else:
-        print(f"version {saved.step} of {escape(values['MODEL'])} is in {escape(saved.path)}, {saved.size} bytes")
+        print(f"saved version {saved.step} of {escape(values['MODEL'])} to {escape(saved.path)}, {saved.size} bytes")
     return codes.OK
 
 
@@ -227,7 +227,7 @@ def _delete(values: flags.Values) -> int:
         if not values["yes"]:
             _confirm(client, name)
         client.delete(name, force=values["force"], timeout=values["timeout"])
-    print(json.dumps({"deleted": name}) if values["json"] else f"{escape(name)} is deleted")
+    print(json.dumps({"deleted": name}) if values["json"] else f"deleted {escape(name)}")
     return codes.OK
 
 
@@ -235,7 +235,11 @@ def _confirm(client: Client, name: str) -> None:
     """Ask at the terminal. Raises CommandError unless the answer is yes, or if there is no terminal."""
     model = client.describe(name)
     if not sys.stdin.isatty():
-        raise CommandError("nobody is there to confirm it", "--yes deletes without asking", code=codes.USAGE)
+        raise CommandError(
+            "cannot ask for confirmation without a terminal",
+            "pass --yes to delete without confirmation",
+            code=codes.USAGE,
+        )
     print(f"delete {escape(name)}, {model.spec.parameters} parameters, on all servers? [y/N] ", end="", file=sys.stderr)
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):

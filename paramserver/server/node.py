@@ -244,9 +244,7 @@ class Node:
         """Returns once this node serves, or if `stop` is set earlier. Raises `CannotStart`."""
         if self._disk.directory is not None:
             if self._disk.directory.tokens and self._certificates is None:
-                raise CannotStart(
-                    "this cluster has access tokens, so that its servers need certificates: set --tls-cert"
-                )
+                raise CannotStart("this cluster has access tokens, so its servers need certificates: set --tls-cert")
             await self._hosting.remember(self._disk.directory)
             if self._hosting.removed:
                 raise CannotStart(self._was_removed())

@@ -106,8 +106,8 @@ def test_a_checkpoint_goes_on_with_the_same_bits_wherever_it_is_loaded(
             assert "rank 0 of model 'm' is held" in said
             code, said = run("delete", "m")
             assert code == 2
-            assert "nobody is there to confirm it" in said
-            assert run("delete", "m", "--yes", "--force") == (0, "m is deleted\n")
+            assert "cannot ask for confirmation" in said
+            assert run("delete", "m", "--yes", "--force") == (0, "deleted m\n")
             with pytest.raises(paramserver.errors.NotFound, match="'m' was deleted"):
                 opened["m"].push_pull({"w": initial}).result()
             small = client.model(

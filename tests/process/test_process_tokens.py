@@ -302,7 +302,7 @@ def test_a_stored_folder_with_tokens(folder: Path, tmp_path: Path) -> None:
     command += ["--data-dir", str(tmp_path / "1"), *SMALL.flags]
     plain = subprocess.run(command, env=os.environ | environment(None), capture_output=True, text=True, check=False)
     assert plain.returncode == 2
-    assert "this cluster has access tokens, so that its servers need certificates" in plain.stderr
+    assert "this cluster has access tokens, so its servers need certificates" in plain.stderr
     server = Child("stored", [*command, *flags(files(folder, HOST))], tmp_path / "log")
     server.start()
     try:

@@ -181,7 +181,9 @@ class DataService:
                 return None
             return await self._lanes.opened(offer)
         except TimeoutError:
-            raise Refusal(Reason.DEADLINE, f"no answer to the offer of a lane within {HELLO_TIMEOUT_MS} ms") from None
+            raise Refusal(
+                Reason.DEADLINE, f"no response to the offer of a data connection within {HELLO_TIMEOUT_MS} ms"
+            ) from None
         finally:
             self._lanes.withdraw(offer)
 
@@ -242,7 +244,7 @@ class DataService:
         if leader is not None:
             return leader
         if group not in self._groups.layout or group == 0:
-            raise Refusal(Reason.NOT_FOUND, f"no data group has the number {group}", field=field)
+            raise Refusal(Reason.NOT_FOUND, f"data group {group} does not exist", field=field)
         raise self._groups.elsewhere(group)
 
     def _leader_for(self, cluster: bytes, group: GroupId, model: int) -> ShardLeader:
@@ -271,7 +273,7 @@ class DataService:
         except Exception:
             # Whatever went wrong, the writing loop must not wait for this one for ever.
             log.exception("reading a push stream failed")
-            outbox.end(Refusal(Reason.INTERNAL, "a defect of the server; its log says more"))
+            outbox.end(Refusal(Reason.INTERNAL, "this is a bug in the server; see its log"))
 
     async def _write(self, context: Context, outbox: Outbox, load: StreamLoad) -> None:
         while True:
@@ -359,4 +361,4 @@ class DataService:
         except TimeoutError:
             raise self._busy.not_reading(self._limits.reader_patience_ms) from None
         except NoRoom:
-            raise self._busy.refusal("as many blocks wait to be written to pulls as may") from None
+            raise self._busy.refusal("limit reached for blocks queued for pulls (--pulls-bytes-max)") from None

@@ -131,7 +131,7 @@ def test_a_model_that_an_older_node_cannot_read_waits_for_its_upgrade() -> None:
         ):
             refusal = await refused(call)
             assert refusal.code == "FAILED_PRECONDITION"
-            assert "needs adamw, which is missing on node 2, node 3: " in refusal.message
+            assert "needs adamw, which node 2, node 3 may lack: " in refusal.message
         assert world.machine.named("later") is None
         # Whoever trains the model that is there opens it as before.
         assert (await world.leader.lifecycle.create_model(world.caller(), new)).model == there.model

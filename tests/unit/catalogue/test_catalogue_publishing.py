@@ -302,7 +302,7 @@ def test_an_older_server_keeps_weights_from_being_published() -> None:
     async def story(world: World) -> None:
         world.older = [2]
         refusal = await refused(Publishing(world, world.session).started())
-        assert "needs published, which is missing on node 2: " in refusal.message
+        assert "needs published, which node 2 may lack: " in refusal.message
 
     run(story)
 

@@ -82,7 +82,7 @@ def test_what_is_not_there_is_told_while_it_is_waited_for(capsys: pytest.Capture
     lines = [line.partition(" ") for line in capsys.readouterr().err.splitlines()]
     assert all(datetime.fromisoformat(date).tzinfo is UTC for date, _, _ in lines)
     assert [text for _, _, text in lines] == [
-        "paramserver: there is no polcy yet; waiting for it",
+        "paramserver: polcy does not exist yet; waiting for it",
         "paramserver: refused has no version yet; waiting for one",
     ]
 

@@ -135,7 +135,7 @@ class Lifecycle:
                 Reason.CONFLICT,
                 f"{refused.answer.message}, by {self._leader.holder(refused.answer.holder)}",
                 field="force",
-                hint="stop its workers, or wait for the leases of dead ones; --force (force=True) deletes it anyway",
+                hint="stop its workers or wait for their leases to expire, or pass --force (force=True)",
             ) from None
         await reconciler.until_gone(model)
 
@@ -146,10 +146,10 @@ class Lifecycle:
             if lacking := ", ".join(f"node {node}" for node in self._leader.lacking(name)):
                 raise Refusal(
                     Reason.CONFLICT,
-                    f"model {spec.name!r} needs {name}, which is missing on {lacking}: an older version runs there, or "
-                    "none since this server started",
+                    f"model {spec.name!r} needs {name}, which {lacking} may lack: it runs an older version, or has "
+                    "not been reachable since this server started",
                     field="spec",
-                    hint=f"start {lacking} with the version of this server, then create the model",
+                    hint=f"upgrade or start {lacking} with this server's version, then create the model",
                 )
 
     async def _commit_spec(self, caller: Caller, command: CreateModel | LoadModel) -> Answer:
@@ -175,10 +175,10 @@ class Lifecycle:
         holder = self._leader.holder(answer.holder)
         return Refusal(
             Reason.CONFLICT,
-            f"model {name!r} is being loaded by {holder}; if that is gone, its lease ends in {ends_ms} ms",
+            f"model {name!r} is being loaded by {holder}; if that client has died, its lease ends in {ends_ms} ms",
             holder=holder,
             lease_ends_ms=ends_ms,
-            hint="wait for it, or for its lease to end, and load again",
+            hint="wait for the load to finish or its lease to end, then load again",
         )
 
     async def claim_initialization(self, caller: Caller, model: ModelId, generation: int) -> InitializationClaim:
