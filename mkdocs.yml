@@ -80,6 +80,7 @@ nav:
           - benchmarks.md
           - benchmarks/recipe.md
           - benchmarks/faults.md
+          - benchmarks/recovery.md
           - benchmarks/diloco.md
           - benchmarks/push-pull.md
           - benchmarks/commit.md

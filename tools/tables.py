@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import report
+from benchmarks import recovery, report
 from benchmarks.commits import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
@@ -37,6 +37,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "failover": faults.failover,
     "soak": faults.soak,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
+    "recovery": lambda: recovery.table(stored("recovery")),
     "commit": lambda: commits.table(stored("commit")),
     "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),
     "push-pull-peers": lambda: push_pull.peers(stored("push_pull-figures")),
