@@ -149,7 +149,7 @@ def _write(client: Client, to: Unfinished, cut: Cut, timeout_s: float, report: R
     to.put(kept)
     if there.files:
         done = len(kept.files)
-        report.line(f"goes on with the backup that was begun at {there.begun}; files that are as they were: {done}")
+        report.line(f"resuming the backup started at {there.begun}; unchanged files: {done}")
     for name in cut.without:
         report.line(f"{name}: skipped, because it has no values yet")
     _check_room(to, cut, wanted)
@@ -264,7 +264,7 @@ def restore(
     there = _restored(client, folder, manifest)
     for model in manifest.models:
         if model.name in there:
-            report.line(f"{model.name}: is there")
+            report.line(f"{model.name}: already restored")
         else:
             _load(client, folder, model, timeout_s, report)
         if model.rounds:

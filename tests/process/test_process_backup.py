@@ -105,7 +105,7 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
                 enough.set()
                 training.join()
             assert code == 0, wrong
-            assert "goes on with the backup that was begun at" in said
+            assert "resuming the backup started at" in said
             assert "policy: published version" not in said, "it was there already"
             assert command(capsys, "restore", folder, "--servers", old.endpoints)[0] == 3
             assert f"(admin) from {HOST} calls /paramserver.v1.Admin/Backup" in old.servers[1].output()
@@ -174,7 +174,7 @@ def test_a_stored_backup_is_restored_with_its_rounds(
 ) -> None:
     with Cluster(1, folder=tmp_path / "new", options=options) as new:
         new.await_leaders(range(2))
-        for said in ("kept: version 2, equal digests on nodes 1", "kept: is there"):
+        for said in ("kept: version 2, equal digests on nodes 1", "kept: already restored"):
             code, out, wrong = command(capsys, "restore", str(STORED), "--servers", new.endpoints)
             assert (code, said in out) == (0, True), wrong
             os.environ[ACCESS_TOKEN] = STORED_TOKEN

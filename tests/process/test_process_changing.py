@@ -132,7 +132,7 @@ def test_a_model_is_saved_at_one_step_while_it_trains_though_a_leader_is_killed(
     assert entry.run(["model", "save", "nobody", str(tmp_path / "x.npz"), "--servers", servers]) == 2
     shown = capsys.readouterr()
     assert "Momentum(learning_rate=0.1, momentum=0.9" in shown.out
-    assert f"version {STEPS} of m is in" in shown.out
+    assert f"saved version {STEPS} of m to" in shown.out
     assert "no model 'nobody'" in shown.err
     assert (tmp_path / "by-hand.npz").read_bytes()[:2] == b"PK"
     assert read(tmp_path / "by-hand.npz").weights.tobytes() == kept[STEPS][0].tobytes()

@@ -96,7 +96,7 @@ def test_a_second_pin_of_a_model_and_one_too_many_are_refused() -> None:
         assert "version 7 of model 'm' is being saved" in second.message
         pinned = now(world, model)
         _, answer = pins.place(await other(pinned), PinModel(9, 1, 3), 1, [pinned] * pins.PINS_MAX)
-        assert "the cluster's bound" in answer.message
+        assert "the cluster's limit" in answer.message
 
     async def other(model: Model) -> Model:
         from dataclasses import replace

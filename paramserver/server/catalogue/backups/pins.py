@@ -32,7 +32,7 @@ def place(model: Model, command: PinModel, session: SessionId, models: Iterable[
         message = f"version {held.step} of model {model.spec.name!r} is being saved by another client"
         return model, refusal(Reason.CONFLICT, message, holder=held.session)
     if sum(one.pinned is not None for one in models) >= PINS_MAX:
-        return model, refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's bound")
+        return model, refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's limit")
     number = model.pin.number + 1 if model.pin is not None else 1
     return replace(model, pin=Pin(number, command.step, session)), Answer(ok=True, value=number)
 
