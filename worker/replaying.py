@@ -8,24 +8,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from paramserver.wire.block_runs import blocks_in
+from paramserver.wire.buffers import SentBuffers, average
 from paramserver.wire.codecs import Codec, Values
-from paramserver.wire.frames import PushKind
+from paramserver.wire.frames import NO_NORM, PushKind
 from paramserver.wire.gradient_codecs import encode, received
-from paramserver.wire.layout import FLOAT, Layout
+from paramserver.wire.layout import Layout
 from paramserver.wire.listing import shortened
+from paramserver.wire.optimizers.groups import first_scalars, update_block
 from paramserver.wire.optimizers.interface import Update
+from paramserver.wire.plan import Plan
 from paramserver.wire.spec import WEIGHT_MAX, GradientCodec, Mode, Reduction
 from paramserver.wire.tree import tree_sum, weighted
 from paramserver.worker.cluster.catalogue import Round, RoundMember
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.round_buffers import Buffers, prepare_round
 from paramserver.worker.spec import Spec, gradient_codec_of
 from paramserver.worker.tensors import Tensors
 
@@ -47,7 +52,7 @@ def replay(
         initial: The initial weights, by name.
         rounds: All rounds from round 0, from `Client.rounds` or `paramserver model rounds --json`.
         contribution: Takes a round's starting weights, whose `version` is the round's number, and a member. It returns
-            what that member contributed.
+            what that member contributed, together with its buffers if the model has any.
         codec: The members' codec: `"fp32"`, `"bf16"` or `"fp16"`. The error feedback of `"int8"` and `"topk"` cannot be
             replayed.
 
@@ -66,7 +71,7 @@ def replay(
     layout = Layout(model)
     weights = Tensors(layout, layout.flatten(on_host(initial, "initial")))
     sizes = [layout.block_elements(block) for block in range(layout.blocks)]
-    state = [model.optimizer.first_state(size) for size in sizes]
+    state = [(model.optimizer.first_state(size)[0], first_scalars(layout, block)) for block, size in enumerate(sizes)]
     for expected, (number, group) in enumerate(groupby(_listed(rounds, layout), key=lambda one: one.round)):
         if number != expected:
             raise InvalidArgument(
@@ -74,39 +79,42 @@ def replay(
                 "all are needed, and servers keep the latest 1000: list those of a longer run while it goes on",
             )
         after = Tensors(layout, weights.flat.copy())
-        given: dict[int, list[Values] | None] = {}
+        given: dict[int, _Sent | None] = {}
         left = every = frozenset(range(layout.blocks))
         for one in group:
             had = every if one.blocks is None else blocks_in(one.blocks)
             if not had <= left:
                 raise InvalidArgument(f"round {number} is there twice", "expected each once, as one list has them")
             left -= had
-            for member in one.members:
+            members = [member for member in one.members if member.weight]
+            for member in members:
                 if member.member not in given:
-                    delta = contribution(weights, member.member)
-                    given[member.member] = _blocks(layout, sent, delta, number)
-            parts = [(given[member.member], member.weight) for member in one.members]
-            if any(blocks is None for blocks, _ in parts):
-                continue  # one that skips makes all skip
-            count = sum(member.weight for member in one.members) if model.reduction is Reduction.MEAN else 1
+                    given[member.member] = _sent(layout, sent, contribution(weights, member.member), number)
+            parts = [(found, member.weight) for member in members if (found := given[member.member]) is not None]
+            if not parts or len(parts) < len(members):
+                continue  # on older servers, one that skips makes all skip
+            count = sum(member.weight for member in members) if model.reduction is Reduction.MEAN else 1
             for block in sorted(had):
-                total: Values = tree_sum([weighted(blocks[block], weight) for blocks, weight in parts if blocks])
+                if layout.holds_buffers(block):
+                    _average_buffers(layout, block, parts, after)
+                    continue
+                total: Values = tree_sum([weighted(found.blocks[block], weight) for found, weight in parts])
                 if model.log_codec is not Codec.FP32:
                     total = received(model.log_codec, encode(model.log_codec, np.asarray(total)), sizes[block])
                 place, (slots, scalars) = layout.block_slice(block), state[block]
-                out = np.empty(sizes[block], FLOAT)
-                numbers = model.optimizer.update(
-                    Update(
-                        weights=weights.flat[place],
-                        gradient=total,
-                        count=count,
-                        slots=slots,
-                        scalars=scalars,
-                        out=out,
-                        slots_out=slots,
-                    )
+                update = Update(
+                    weights=weights.flat[place],
+                    gradient=total,
+                    count=count,
+                    slots=slots,
+                    scalars=scalars,
+                    out=after.flat[place],
+                    slots_out=slots,
                 )
-                after.flat[place], state[block] = out, (slots, numbers)
+                if model.param_groups:
+                    state[block] = slots, update_block(layout, block, update, Plan(model.param_groups), 0, NO_NORM)
+                else:
+                    state[block] = slots, model.optimizer.update(update)
         weights = after
         weights.version = number + 1
     weights.versions = (weights.version,) * layout.blocks
@@ -118,7 +126,7 @@ def _listed(rounds: Iterable[Round | Mapping[str, Any]], layout: Layout) -> Iter
     for one in rounds:
         try:
             found = one if isinstance(one, Round) else _from_json(one)
-            sound = bool(found.members) and all(1 <= member.weight <= WEIGHT_MAX for member in found.members)
+            sound = bool(found.members) and all(0 <= member.weight <= WEIGHT_MAX for member in found.members)
             ends = [first + count for first, count in found.blocks or () if first >= 0 and count > 0]
         except (KeyError, TypeError, ValueError):
             sound = False
@@ -140,15 +148,24 @@ def _from_json(one: Mapping[str, Any]) -> Round:
     return Round(one["round"], one["view"], members, tuple(one["late"]), blocks)
 
 
-def _blocks(layout: Layout, codec: Codec, delta: Mapping[str, Any], number: int) -> list[Values] | None:
-    """By block, as servers receive them; None: the member left out the round."""
-    taken = GradientPreparer(layout, codec, Norms()).prepare(delta, partial=False, step=number)
+class _Sent(NamedTuple):
+    blocks: list[Values]
+    """The trained blocks, as the servers receive them."""
+    buffers: Buffers
+
+
+def _sent(layout: Layout, codec: Codec, contributed: Mapping[str, Any], number: int) -> _Sent | None:
+    """None: the member skipped the round."""
+    names = {tensor.name for tensor in layout.spec.tensors if tensor.buffer}
+    delta = {name: values for name, values in contributed.items() if name not in names} if names else contributed
+    buffers = {name: contributed[name] for name in names if name in contributed}
+    taken, prepared = prepare_round(GradientPreparer(layout, codec, Norms()), delta, buffers, number)
     if taken.kind is PushKind.SKIP:
         return None
     sent = GroupStep(
         step=number,
         first=0,
-        count=layout.blocks,
+        count=layout.trained_blocks,
         layout=layout,
         kind=taken.kind,
         gradient=taken.gradient,
@@ -156,4 +173,14 @@ def _blocks(layout: Layout, codec: Codec, delta: Mapping[str, Any], number: int)
         codec=codec,
     )
     frames = iter(sent.next_frame, None)
-    return [received(frame.codec, frame.payload, layout.block_elements(frame.block)) for frame in frames]
+    return _Sent([received(one.codec, one.payload, layout.block_elements(one.block)) for one in frames], prepared)
+
+
+def _average_buffers(layout: Layout, block: int, parts: list[tuple[_Sent, int]], after: Tensors) -> None:
+    place, start, sent = layout.block_slice(block), layout.trained_elements, []
+    for index, (found, weight) in enumerate(parts):
+        if (flat := found.buffers.flat) is not None:
+            control = StepControl(layout)
+            control.leave_out(found.buffers.absent(layout, first=not index))
+            sent.append(SentBuffers(weight, flat[place.start - start : place.stop - start], control.absent_in(block)))
+    average(layout, block, sent, after.flat[place])

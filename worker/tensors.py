@@ -73,12 +73,14 @@ class Contributed:
         round: The round of these weights, which is the next one to contribute to.
         counted: Whether the contribution is part of its round's mean. A late contribution changes nothing.
         members: The weight of each member whose contribution counted.
+        excluded: Whether this member was excluded from the round, because its contribution was not finite.
     """
 
     weights: Tensors
     round: int
     counted: bool
     members: Mapping[int, int]
+    excluded: bool = False
 
 
 @dataclass(frozen=True, slots=True)

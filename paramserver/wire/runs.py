@@ -7,7 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from paramserver.wire.spec import Mode, ModelSpec
+from paramserver.wire.spec import Mode, ModelSpec, TensorSpec
+
+FROZEN_PREFIX = "paramserver.frozen:"
+"""An alias with this prefix is not a name of its tensor. It records the digest of the run's frozen parameters."""
+
+
+def names_of(tensor: TensorSpec) -> list[str]:
+    """The names under which exported weights contain the tensor."""
+    return [tensor.name, *(alias for alias in tensor.aliases if not alias.startswith(FROZEN_PREFIX))]
 
 
 def fragment_name(run: str, index: int) -> str:

@@ -263,7 +263,9 @@ class ModelSpec:
         if len(groups) > PARAM_GROUPS_MAX:
             yield Problem("param_groups", f"at most {PARAM_GROUPS_MAX} groups", f"{len(groups)} groups")
             return
-        if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC):
+        # In rounds the one group only makes buffers and tied names possible: contributions carry no hyperparameters.
+        only_for_buffers = self.mode is Mode.ROUNDS and groups == (self.optimizer,)
+        if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC) and not only_for_buffers:
             yield Problem("param_groups", "a model that is trained in steps", f"mode {Mode(self.mode).name}")
         for index, group in enumerate(groups):
             if type(group) is not type(self.optimizer):

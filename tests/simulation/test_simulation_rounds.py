@@ -1,5 +1,5 @@
 """Rounds whose members join, leave, stall, die and come back, on simulated clusters under faults (E2 roster-first, E3
-ready-has-seen, E4 lost-members, E5 round-weights, E6 late-members).
+ready-has-seen, E4 lost-members, E5 round-weights, E6 late-members, E8 excluded-members).
 
 Each update has exactly the members of the roster that group 0 decided for that round, each counts with its weight, and
 every member and replica has the bits of a plain numpy run.
@@ -18,6 +18,7 @@ MET = (
     "member left",
     "contributions that counted",
     "late contributions",
+    "excluded members",
 )
 
 

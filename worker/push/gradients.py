@@ -96,6 +96,10 @@ class GradientPreparer:
         """By the number of the device that the arrays are on."""
 
     @property
+    def layout(self) -> Layout:
+        return self._layout
+
+    @property
     def frozen(self) -> Collection[str]:
         """Names of the tensors whose gradients are never pushed."""
         return self._zeros.keys()
@@ -288,7 +292,7 @@ class GradientPreparer:
             )
         if not isinstance(staged.values, Encoded):
             return self._judged(staged.values, self._trained, step)
-        kind = PushKind.GRADIENT if staged.beyond is None else self._by_policy(*staged.beyond, step, UNSENT)
+        kind = PushKind.GRADIENT if staged.beyond is None else self.by_policy(*staged.beyond, step, UNSENT)
         if kind is PushKind.SKIP:
             self.counts.skipped += 1
         return PreparedGradient(kind, None if kind is PushKind.SKIP else staged.values, self._trained)
@@ -318,9 +322,9 @@ class GradientPreparer:
         else:
             return PushKind.GRADIENT
         element = span.start + place
-        return self._by_policy(element, flat[element], step, hint)
+        return self.by_policy(element, flat[element], step, hint)
 
-    def _by_policy(self, element: int, value: np.float32, step: int, hint: str) -> PushKind:
+    def by_policy(self, element: int, value: np.float32, step: int, hint: str) -> PushKind:
         """Apply the model's policy to a gradient whose first value that is not finite is `value`, at `element`."""
         policy = self._layout.spec.non_finite
         if policy is NonFinite.ALLOW:

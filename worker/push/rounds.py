@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from paramserver.wire.codecs import Values
+from paramserver.wire.codecs import Codec, Values
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import Hello, PushKind
 from paramserver.wire.gradient_codecs import payload_bytes
@@ -23,6 +23,7 @@ from paramserver.wire.protos import View
 from paramserver.worker.cluster.catalogue import Standing
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
 from paramserver.worker.concurrency.tasks import all_of
+from paramserver.worker.consistency import ANY, Consistency
 from paramserver.worker.errors import (
     FailedPrecondition,
     Gone,
@@ -30,7 +31,9 @@ from paramserver.worker.errors import (
     RankTaken,
 )
 from paramserver.worker.pull.puller import Want
+from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.round_buffers import NO_BUFFERS, Buffers
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.refusals import LeaseGone
@@ -103,12 +106,12 @@ class MemberEngine(Engine):
 
     # --- weights
 
-    async def pull_newest(self, tensors: Tensors, least: int = 0) -> int:
+    async def pull_newest(self, tensors: Tensors, least: int = 0, consistency: Consistency = ANY) -> int:
         """The newest version of all blocks, at least that one. Where some blocks are a round behind the others, and
         stay there, the version that all have: the others keep it."""
         patience_s = UNEVEN_S + self.model.spec.grace_ms / 1000
         while True:
-            got = await self._puller.pull(Want(None, least), tensors.flat)
+            got = await self._puller.pull(Want(None, least, consistency), tensors.flat)
             versions = [one.version for one in got.values()]
             newest, lowest = max(versions), min(versions)
             try:
@@ -129,10 +132,17 @@ class MemberEngine(Engine):
     # --- a round
 
     async def contribute(
-        self, kind: PushKind, gradient: Values | None, weight: int, tensors: Tensors, patience_s: float = math.inf
+        self,
+        kind: PushKind,
+        gradient: Values | None,
+        weight: int,
+        tensors: Tensors,
+        patience_s: float = math.inf,
+        buffers: Buffers = NO_BUFFERS,
     ) -> Finished:
         """Contribute to the round of this member's weights. Returns when it has the weights of a later one. One that is
-        late waits so long to go in step with the others, and then goes on with the newest weights."""
+        late waits so long to go in step with the others, and then goes on with the newest weights. Weight 0
+        takes part in the round without counting in it (E8 excluded-members)."""
         self.check()
         step, place, before, least = self.step, self._held().rank, -1, 0
         clock = asyncio.get_running_loop()
@@ -155,8 +165,8 @@ class MemberEngine(Engine):
                         after.cancel()
                         after = None
                     self._pushed = step, place
-                    if await self._push(step, kind, gradient, tensors, view, weight):
-                        return Finished(self.step, True, members_of(view))
+                    if await self._push(step, kind, gradient, tensors, view, weight, buffers):
+                        return Finished(self.step, weight > 0, members_of(view))
                 elif view.weights and view.first_step >= step:
                     # Late. It stands by, because the round may need it if members are lost, and until it can go in
                     # step with the others.
@@ -186,7 +196,7 @@ class MemberEngine(Engine):
     async def _members_of_round(self, round_: int, after_view: int) -> dict[int, int]:
         rounds = await self._catalogue.rounds(self.model, after_view=after_view)
         had = [one.members for one in rounds if one.round == round_ and one.blocks != ()]
-        return {one.member: one.weight for members in had for one in members}
+        return {one.member: one.weight for members in had for one in members if one.weight}
 
     async def _say_ready(self, step: int, weight: int, place: int) -> Standing:
         while True:
@@ -206,21 +216,32 @@ class MemberEngine(Engine):
             lease_epoch=lease.lease_epoch,
             round_=step,
             weight=weight,
-            size_bytes=self._size_bytes,
+            size_bytes=self._size_bytes if weight else 0,
             wait_ms=ASK_MS,
         )
 
     @cached_property
     def _size_bytes(self) -> int:
         """Of a contribution, as it is sent."""
-        return sum(payload_bytes(self.codec, self.layout.block_elements(block)) for block in range(self.layout.blocks))
+        layout = self.layout
+        return sum(
+            payload_bytes(Codec.FP32 if layout.holds_buffers(block) else self.codec, layout.block_elements(block))
+            for block in range(layout.blocks)
+        )
 
     def _on(self, view: View) -> bool:
         lease = self._held()
         return view.lease_epochs[lease.rank] == lease.lease_epoch
 
     async def _push(
-        self, step: int, kind: PushKind, gradient: Values | None, tensors: Tensors, view: View, weight: int
+        self,
+        step: int,
+        kind: PushKind,
+        gradient: Values | None,
+        tensors: Tensors,
+        view: View,
+        weight: int,
+        buffers: Buffers,
     ) -> bool:
         """Push under that roster. Returns whether the round has ended; otherwise the roster was made again."""
         self._held().learn_view(view.number)
@@ -230,7 +251,10 @@ class MemberEngine(Engine):
             for shard in self.model.shards
         }
         self._flight = None
-        flight = self.begin(step, kind, gradient, tensors)
+        control = StepControl(self.layout)
+        first = self._held().rank == min(members_of(view), default=None)
+        control.submit(buffers.absent(self.layout, first=first), buffers.flat)
+        flight = self.begin(step, kind, gradient, tensors, control=control)
         for pusher in self._pushers.values():
             pusher.start()
         saying = asyncio.create_task(self._keep_saying(step, weight, view))

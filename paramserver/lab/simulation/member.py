@@ -110,7 +110,13 @@ class SimulatedMember(SimulatedWorker):
             tensors.flat = np.full_like(tensors.flat, np.nan)
             if self._random.randrange(100) < DIES_PERCENT:
                 self._dies_soon()
-            done = await engine.contribute(kind, None if kind is PushKind.SKIP else gradient, weight, tensors)
+            if kind is PushKind.SKIP and step % 2:  # in the other rounds it skips for all, as older clients do
+                done = await engine.contribute(PushKind.EMPTY, None, 0, tensors)
+                course.cluster.counts["excluded members"] += 1
+                if done.counted:
+                    raise Violated(f"{self.name} counted in round {step}, from which it was excluded")
+            else:
+                done = await engine.contribute(kind, None if kind is PushKind.SKIP else gradient, weight, tensors)
             if done.counted and weight not in done.members.values():
                 raise Violated(f"{self.name}: counted {done.counted} in round {step}, whose members are {done.members}")
             course.cluster.counts["contributions that counted" if done.counted else "late contributions"] += 1

@@ -10,14 +10,17 @@ know: streams, windows, leadership.
 from __future__ import annotations
 
 import math
+import operator
 import threading
 from dataclasses import replace
+from functools import reduce
 
 import numpy as np
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock, encode_update, new_buffer
 from paramserver.server.shard.state import ShardInfo
+from paramserver.wire.buffers import SentBuffers, average
 from paramserver.wire.checksum import crc32c, joined_crc32c
 from paramserver.wire.codecs import (
     LARGEST,
@@ -34,6 +37,7 @@ from paramserver.wire.frames import NO_NORM, SKIPPED, PushFrame, PushKind
 from paramserver.wire.gradient_codecs import received
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.norms import norm_of
+from paramserver.wire.spec import Mode
 from paramserver.wire.tree import TreeSum, weighted
 
 
@@ -91,7 +95,7 @@ class OpenSum:
         self._holds_buffers = info.layout.holds_buffers(block)
         self._absent = -1
         """The tensors for which no rank so far had a value; -1: all."""
-        self._replacement: Values | None = None
+        self._buffers: dict[int, SentBuffers] = {}
         self._info = info
         self._block = block
         self._step = step
@@ -113,8 +117,6 @@ class OpenSum:
     def _take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None:
         try:
             values = self._checked(rank, frame)
-            if values is not None:
-                values = weighted(values, self._info.weight_of(rank))
         except Refusal as refusal:
             return SumFailure(rank, refusal)
         self._arrived += 1
@@ -122,6 +124,7 @@ class OpenSum:
         if self._holds_buffers:
             return self._take_buffers(rank, frame, values, last)
         if values is not None:
+            values = weighted(values, self._info.weight_of(rank))
             self._absent &= frame.absent
         if frame.kind is PushKind.SKIP:
             self._tree = None  # one rank that skips makes all skip this step, so the sum so far is useless
@@ -148,16 +151,22 @@ class OpenSum:
         return self._command(PushKind.GRADIENT, buffer, frame.crc if same else None, norm)
 
     def _take_buffers(self, rank: int, frame: PushFrame, values: Values | None, last: bool) -> Summed | None:
-        """Buffers are not summed: the lowest rank's values count, as rank 0's do in DistributedDataParallel."""
-        if rank == self._info.members[0]:
-            self._replacement, self._absent = values, frame.absent
+        """In steps the lowest rank's values count, as rank 0's do in DistributedDataParallel. In rounds all do."""
+        info = self._info
+        if values is not None and (info.create.spec.mode is Mode.ROUNDS or rank == info.members[0]):
+            self._buffers[rank] = SentBuffers(info.weight_of(rank), floats(values), frame.absent)
         if not last:
             return None
-        if self._replacement is None:
+        sent, self._buffers = [one for _, one in sorted(self._buffers.items())], {}
+        if not sent:
             return self._command(PushKind.EMPTY)
+        self._absent = reduce(operator.and_, (one.absent for one in sent))
         buffer, place = self._new_buffer()
-        floats(self._replacement, place.view(FLOAT))
-        self._replacement = None
+        if len(sent) == 1:
+            np.copyto(place.view(FLOAT), sent[0].values)
+        else:
+            place.fill(0)
+            average(info.layout, self._block, sent, place.view(FLOAT))
         return self._command(PushKind.GRADIENT, buffer)
 
     def _new_buffer(self) -> tuple[Buffer, Buffer]:
@@ -174,7 +183,7 @@ class OpenSum:
         return first_beyond(self._codec, total) is not None
 
     def _checked(self, rank: int, frame: PushFrame) -> Values | None:
-        if frame.kind is not PushKind.GRADIENT:
+        if frame.kind is not PushKind.GRADIENT or not self._info.weight_of(rank):
             return None
         # The CRC covers the whole way from the worker's memory; TCP's checksum is weak.
         if (found := crc32c(frame.payload)) != frame.crc:

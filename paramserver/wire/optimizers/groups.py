@@ -78,6 +78,7 @@ def _part(update: Update, part: slice, divisor: float) -> Update:
         count=divisor,
         slots=slots,
         scalars=(),
+        learning_rate=update.learning_rate,
         out=update.out[part],
         slots_out=slots if update.slots_out is update.slots else tuple(slot[part] for slot in update.slots_out),
     )

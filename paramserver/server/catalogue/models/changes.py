@@ -17,7 +17,7 @@ from paramserver.server.shard.commands import HoldShard
 from paramserver.server.shard.results import RejectReason
 from paramserver.wire.errors import Reason, Refusal, refuse_problems
 from paramserver.wire.frames import STEP_MAX
-from paramserver.wire.spec import float32, rate_problems
+from paramserver.wire.spec import Mode, float32, rate_problems
 
 
 class Changes:
@@ -36,7 +36,7 @@ class Changes:
         found = self._leader.describe(model=model)
         if generation != found.generation:
             raise other_generation(found, generation)
-        if found.spec.param_groups:
+        if found.spec.param_groups and found.spec.mode is not Mode.ROUNDS:
             raise Refusal(
                 Reason.CONFLICT,
                 f"model {found.spec.name!r} has parameter groups, whose hyperparameters are sent with each push",

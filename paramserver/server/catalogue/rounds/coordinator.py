@@ -20,6 +20,7 @@ from paramserver.server.catalogue.rounds.readiness import Readiness, Standing
 from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.sessions import Answer, Caller
 from paramserver.server.catalogue.state import Member, Model, ModelId, Round
+from paramserver.server.known_answers import GROUPS
 from paramserver.server.shard.commands import HoldShard, SetView
 from paramserver.wire.block_runs import blocks_in, runs_of
 from paramserver.wire.errors import Reason, Refusal, invalid
@@ -81,6 +82,9 @@ class Rounds:
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         self._check(found, generation, round_, member)
+        if not member.weight and (lacking := ", ".join(f"node {node}" for node in self._leader.lacking(GROUPS))):
+            cause = f"a member cannot be excluded from a round while {lacking} runs an older version"
+            raise Refusal(Reason.CONFLICT, cause, field="weight", hint="upgrade all servers")
         self._leader.renew(caller, model, member.rank, member.lease_epoch, 0)
         self._readiness.ready(found, round_, member, self._leader.now_ms())
         if self._task is None:
@@ -104,7 +108,7 @@ class Rounds:
             raise Refusal(Reason.CONFLICT, f"model {model.spec.name!r} is trained in steps, not in rounds")
         if generation != model.generation:
             raise Refusal(Reason.NOT_FOUND, f"model {model.model} has generation {model.generation}", field="model")
-        if not 1 <= member.weight <= WEIGHT_MAX:
+        if not 0 <= member.weight <= WEIGHT_MAX:
             raise invalid("weight", f"an integer from 1 to {WEIGHT_MAX}", member.weight)
         if round_ > next_round(model):
             expected = f"at most {next_round(model)}"
@@ -135,6 +139,9 @@ class Rounds:
             if roster is not None:
                 if roster.round == next_round(model):
                     await self._leader.commit(roster)
+                    for rank in (member.rank for member in roster.members if not member.weight):
+                        message = "model %r: member %d is excluded from round %d, because its values are not finite"
+                        log.warning(message, model.spec.name, rank, roster.round)
                 elif stands_still(model) or not await self._has_ended(model, roster):
                     await self._make_again(model, roster)
                 model = self._leader.describe(model=number)

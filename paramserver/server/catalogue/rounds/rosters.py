@@ -52,7 +52,7 @@ def set_roster(model: Model, command: SetRoster) -> tuple[Model, Answer]:
         lease = model.leases[member.rank] if member.rank < len(model.leases) else None
         if lease is None or not lease.held or lease.epoch != member.lease_epoch or epochs[member.rank]:
             return model, refusal(Reason.STALE_LEASE, f"member {member.rank} does not hold its place")
-        if not 1 <= member.weight <= WEIGHT_MAX:
+        if not 0 <= member.weight <= WEIGHT_MAX:
             return model, refusal(Reason.INVALID, f"member {member.rank}: weight {member.weight}")
         epochs[member.rank], weights[member.rank] = member.lease_epoch, member.weight
     if len(command.members) < model.spec.min_workers:
