@@ -229,6 +229,13 @@ class Client:
         """
         return await settled(self._client._start_describe(name, timeout))
 
+    async def fragments(self, name: str, *, timeout: float | None = None) -> list[Description]:
+        """Describe the models that a name stands for.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.fragments`][].
+        """
+        return await settled(self._client._start_fragments(name, timeout))
+
     async def rounds(self, name: str, *, timeout: float | None = None) -> list[Round]:
         """List the latest rounds of a model.
 
@@ -516,13 +523,20 @@ class Model:
         return await settled(self._model._start_join(timeout))
 
     async def contribute(
-        self, delta: Mapping[str, Any], *, weight: int = 1, of_round: int | None = None, timeout: float | None = None
+        self,
+        delta: Mapping[str, Any],
+        *,
+        weight: int = 1,
+        of_round: int | None = None,
+        timeout: float | None = None,
+        buffers: Mapping[str, Any] | None = None,
     ) -> Contributed:
         """Contribute a pseudo-gradient to a round.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.contribute`][].
         """
-        return await settled(self._model.contribute(delta, weight=weight, of_round=of_round, timeout=timeout))
+        future = self._model.contribute(delta, weight=weight, of_round=of_round, timeout=timeout, buffers=buffers)
+        return await settled(future)
 
     async def leave(self, *, timeout: float | None = None) -> None:
         """Leave the rounds.

@@ -12,9 +12,11 @@ import contextlib
 import itertools
 import os
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from paramserver.wire.runs import fragment_name
 from paramserver.wire.spec import Mode
 from paramserver.wire.versions import part_name
 from paramserver.worker.arguments import check_version
@@ -22,10 +24,12 @@ from paramserver.worker.calls import Calls
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded, Loader
+from paramserver.worker.checkpoint.runs import name_of
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, Round
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
+from paramserver.worker.cluster.runs import models_behind
 from paramserver.worker.concurrency.callbacks import Progress, reporting
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, NotFound, SpecMismatch
 from paramserver.worker.futures import Future
@@ -81,6 +85,23 @@ class ModelAdmin:
     def _start_describe(self, name: str, timeout: float | None) -> Future[Description]:
         self._calls.check()
         work = self._catalogue.describe(name)
+        return self._calls.start(work, timeout, f"model {name!r}", lambda: self._catalogue.problem)
+
+    def fragments(self, name: str, *, timeout: float | None = None) -> list[Description]:
+        """Describe the models that a name stands for: the fragments of a DiLoCo run in order, or else the one model.
+
+        Args:
+            name: The name of the run or model.
+            timeout: Seconds to wait. None uses the client's timeout.
+
+        Raises:
+            NotFound: There is neither such a model nor such a run.
+        """
+        return self._calls.result(self._start_fragments(name, timeout))
+
+    def _start_fragments(self, name: str, timeout: float | None) -> Future[list[Description]]:
+        self._calls.check()
+        work = models_behind(self._catalogue, name)
         return self._calls.start(work, timeout, f"model {name!r}", lambda: self._catalogue.problem)
 
     def rounds(self, name: str, *, timeout: float | None = None) -> list[Round]:
@@ -157,9 +178,17 @@ class ModelAdmin:
     ) -> Future[Saved]:
         if step is not None:
             check_version("step", step)
-        saver = self._saver()
-        saver.weights_only = weights_only
-        return self._start_writing(name, path, saver, lambda tell: saver.run(name, step, tell), timeout, progress)
+        savers = [self._saver()]
+
+        async def read(tell: Progress) -> list[Checkpoint]:
+            fragments = []
+            for model in await models_behind(self._catalogue, name):
+                savers.append(saver := self._saver())
+                saver.weights_only = weights_only
+                fragments.append(await saver.run(model.spec.name, step, tell))
+            return fragments
+
+        return self._start_writing(name, path, read, lambda: savers[-1].why(), timeout, progress, weights_only)
 
     def _start_save_pinned(
         self,
@@ -175,9 +204,10 @@ class ModelAdmin:
         async def rates() -> tuple[tuple[int, float], ...]:
             return model.rates
 
-        return self._start_writing(
-            model.spec.name, path, saver, lambda tell: saver.read(model, pin, tell, rates), timeout, progress
-        )
+        async def read(tell: Progress) -> list[Checkpoint]:
+            return [await saver.read(model, pin, tell, rates)]
+
+        return self._start_writing(model.spec.name, path, read, saver.why, timeout, progress)
 
     def _saver(self) -> Saver:
         self._calls.check()
@@ -193,19 +223,20 @@ class ModelAdmin:
         self,
         name: str,
         path: str | os.PathLike[str],
-        saver: Saver,
-        read: Callable[[Progress], Coroutine[Any, Any, Checkpoint]],
+        read: Callable[[Progress], Coroutine[Any, Any, list[Checkpoint]]],
+        why: Callable[[], str],
         timeout: float,
         progress: Progress | None,
+        weights_only: bool = False,
     ) -> Future[Saved]:
         place = files.check_path(path, reading=False)
 
         async def work() -> Saved:
-            checkpoint = await reporting(progress, read)
-            size = await asyncio.to_thread(files.write, place, checkpoint, weights_only=saver.weights_only)
-            return Saved(str(place), checkpoint.step, size)
+            fragments = await reporting(progress, read)
+            size = await asyncio.to_thread(files.write, place, *fragments, weights_only=weights_only)
+            return Saved(str(place), min(one.step for one in fragments), size)
 
-        return self._calls.start(work(), timeout, f"saving {name!r}", saver.why)
+        return self._calls.start(work(), timeout, f"saving {name!r}", why)
 
     def load(
         self,
@@ -248,25 +279,43 @@ class ModelAdmin:
             check_name("name", name)
         loader = Loader(network=self._network, cluster=self._cluster, routes=self._routes, catalogue=self._catalogue)
 
+        async def load(checkpoint: Checkpoint, target: str) -> Description:
+            while True:
+                try:
+                    return await reporting(progress, lambda tell: loader.run(checkpoint, target, tell))
+                except SpecMismatch:
+                    if not await self._creator.frees(target):
+                        raise
+
         async def work() -> Loaded:
-            checkpoint, size = await asyncio.to_thread(_read, place)
-            target = name or checkpoint.spec.name
+            fragments, size = await asyncio.to_thread(_read, place)
+            target = name or name_of(fragments)
             if target in self._loads:
                 raise FailedPrecondition(f"model {target!r} is being loaded by this client", "wait for that load")
             self._loads.add(target)
             try:
-                while True:
-                    try:
-                        model = await reporting(progress, lambda tell: loader.run(checkpoint, target, tell))
-                        break
-                    except SpecMismatch:
-                        if not await self._creator.frees(target):
-                            raise
+                targets = await self._targets(target, fragments)
+                first, *_ = [await load(*pair) for pair in zip(fragments, targets, strict=True)]
             finally:
                 self._loads.discard(target)
-            return Loaded(target, model.model, model.generation, checkpoint.step, size)
+            return Loaded(target, first.model, first.generation, min(one.step for one in fragments), size)
 
         return self._calls.start(work(), timeout, f"loading {str(place)!r}", loader.why)
+
+    async def _targets(self, name: str, fragments: list[Checkpoint]) -> list[str]:
+        """The models to load into. Raises SpecMismatch, before anything is loaded, if fragments do not match."""
+        targets = [fragment_name(name, index) for index in range(len(fragments))] if len(fragments) > 1 else [name]
+        with contextlib.suppress(NotFound):
+            there = [one.spec for one in await models_behind(self._catalogue, name)]
+            asked = [replace(one.spec, name=target) for one, target in zip(fragments, targets, strict=True)]
+            if max(len(there), len(asked)) > 1 and there != asked:
+                raise SpecMismatch(
+                    f"the {len(there)} fragments of {name!r} do not match the {len(asked)} of the checkpoint",
+                    "load it under another name, or delete that one first",
+                    found=there[0],
+                    asked=asked[0],
+                )
+        return targets
 
     def _start_replace(self, checkpoint: Checkpoint, timeout: float | None) -> Future[Description]:
         """Load a checkpoint that is in memory, in place of the model of its name."""
@@ -294,8 +343,9 @@ class ModelAdmin:
         self._calls.check()
 
         async def work() -> None:
-            found = await self._catalogue.describe(name)
-            await self._catalogue.delete(found, force=force)
+            *fragments, found = await models_behind(self._catalogue, name)
+            for model in (found, *reversed(fragments)):
+                await self._catalogue.delete(model, force=force)
             if found.spec.mode is Mode.PUBLISHED:
                 with contextlib.suppress(NotFound):
                     for part in itertools.count():
@@ -304,11 +354,12 @@ class ModelAdmin:
         return self._calls.start(work(), timeout, f"deleting {name!r}", lambda: self._catalogue.problem)
 
 
-def _read(path: Path) -> tuple[Checkpoint, int]:
-    checkpoint = files.read(path)
+def _read(path: Path) -> tuple[list[Checkpoint], int]:
+    fragments = files.read_all(path)
+    checkpoint = fragments[0]
     if checkpoint.spec.mode is Mode.PUBLISHED:  # loaded, it would take the place of all versions
         raise CheckpointError(
             f"{str(path)!r} was saved of the published name {checkpoint.spec.name!r}, and holds none of its weights",
             "paramserver weights mirror and paramserver backup create write those to files",
         )
-    return checkpoint, path.stat().st_size
+    return fragments, path.stat().st_size

@@ -9,7 +9,7 @@ import contextlib
 import json
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, flags
@@ -20,7 +20,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
     from paramserver.worker.client import Client
-    from paramserver.worker.cluster.catalogue import Round
+    from paramserver.worker.cluster.catalogue import Description, ModelSummary, Round
 
 SOME = "--servers 127.0.0.1:7101"
 MODEL = Flag("MODEL", "the model's name", flags.name_value, metavar="MODEL", required=True)
@@ -77,7 +77,7 @@ def say_if_missing(client: Client, name: str) -> None:
     check_name("name", name)
     try:
         with contextlib.suppress(DeadlineExceeded, Unavailable):  # they are waited for, too
-            described = client.describe(name)
+            described = client.fragments(name)[0]
             if described.spec.mode is Mode.PUBLISHED and not described.published:
                 say(f"{escape(name)} has no version yet; waiting for one")
     except NotFound:
@@ -91,15 +91,34 @@ def say(line: str) -> None:
     print(f"{now()} paramserver: {line}", file=sys.stderr, flush=True)
 
 
+def _runs(client: Client, models: list[ModelSummary]) -> dict[str, list[str]]:
+    """The names of the fragments of each run that has several."""
+    from paramserver.worker.errors import NotFound
+
+    names, runs = {one.name for one in models}, {}
+    for run in sorted(name.removesuffix(".0") for name in names if name.endswith(".0")):
+        with contextlib.suppress(NotFound):
+            if run not in names and f"{run}.1" in names:
+                runs[run] = [one.spec.name for one in client.fragments(run) if one.spec.name in names]
+    return runs
+
+
 def _list(values: flags.Values) -> int:
     with connected(values) as client:
         models = client.models()
+        runs = _runs(client, models)
     if values["json"]:
         from paramserver.wire.spec import optimizer_fields
 
         shown = [asdict(one) | {"optimizer_parameters": optimizer_fields(one.optimizer)} for one in models]
-        print(json.dumps({"models": shown}))
+        print(json.dumps({"models": shown, "runs": runs}))
         return codes.OK
+    by_name = {one.name: one for one in models}
+    for run, names in runs.items():
+        first, *others = map(by_name.pop, names)
+        parameters = first.parameters + sum(one.parameters for one in others)
+        by_name[run] = replace(first, name=f"{run} ({len(names)} fragments)", parameters=parameters)
+    models = [one for _, one in sorted(by_name.items())]
     rows = [
         (escape(one.name), str(one.model), str(one.generation), str(one.parameters), f"{one.ranks_held}/{one.ranks}",
          "open" if one.open else "without values", escape(one.optimizer, SENTENCE_MAX))
@@ -110,28 +129,40 @@ def _list(values: flags.Values) -> int:
 
 
 def _show(values: flags.Values) -> int:
+    with connected(values) as client:
+        fragments = client.fragments(values["MODEL"])
+    if not values["json"]:
+        print("\n\n".join(map(_described, fragments)))
+    elif len(fragments) == 1:
+        print(json.dumps(_as_json(fragments[0])))
+    else:
+        print(json.dumps({"name": values["MODEL"], "fragments": list(map(_as_json, fragments))}))
+    return codes.OK
+
+
+def _as_json(model: Description) -> dict[str, object]:
+    from paramserver.wire.spec import optimizer_fields
+
+    spec = model.spec
+    return {
+        "name": spec.name, "model": model.model, "generation": model.generation, "open": model.open,
+        "parameters": spec.parameters, "optimizer": str(spec.optimizer),
+        "optimizer_parameters": optimizer_fields(str(spec.optimizer)), "ranks": spec.ranks,
+        "reduction": spec.reduction.name, "non_finite": spec.non_finite.name, "block_bytes": spec.block_bytes,
+        "log_codec": spec.log_codec.name, "mode": spec.mode.name, "min_workers": spec.min_workers,
+        "grace_ms": spec.grace_ms, "param_groups": [optimizer_fields(str(one)) for one in spec.param_groups],
+        "buffers": [one.name for one in spec.tensors if one.buffer],
+        "learning_rates": [list(one) for one in model.rates],
+        "shards": [asdict(shard) for shard in model.shards],
+        "ranks_held": [one.rank for one in model.ranks if one.held],
+        "tensors": [{"name": one.name, "shape": list(one.shape)} for one in spec.tensors],
+    }  # fmt: skip
+
+
+def _described(model: Description) -> str:
     from paramserver.wire.spec import Mode
 
-    with connected(values) as client:
-        model = client.describe(values["MODEL"])
     spec = model.spec
-    if values["json"]:
-        from paramserver.wire.spec import optimizer_fields
-
-        print(json.dumps({
-            "name": spec.name, "model": model.model, "generation": model.generation, "open": model.open,
-            "parameters": spec.parameters, "optimizer": str(spec.optimizer),
-            "optimizer_parameters": optimizer_fields(str(spec.optimizer)), "ranks": spec.ranks,
-            "reduction": spec.reduction.name, "non_finite": spec.non_finite.name, "block_bytes": spec.block_bytes,
-            "log_codec": spec.log_codec.name, "mode": spec.mode.name, "min_workers": spec.min_workers,
-            "grace_ms": spec.grace_ms, "param_groups": [optimizer_fields(str(one)) for one in spec.param_groups],
-            "buffers": [one.name for one in spec.tensors if one.buffer],
-            "learning_rates": [list(one) for one in model.rates],
-            "shards": [asdict(shard) for shard in model.shards],
-            "ranks_held": [one.rank for one in model.ranks if one.held],
-            "tensors": [{"name": one.name, "shape": list(one.shape)} for one in spec.tensors],
-        }))  # fmt: skip
-        return codes.OK
     held = ", ".join(str(one.rank) for one in model.ranks if one.held) or "none"
     state = "open" if model.open else "without values"
     ranks = f"{spec.ranks} ranks"
@@ -157,8 +188,7 @@ def _show(values: flags.Values) -> int:
     ]
     if len(spec.tensors) > TENSORS_SHOWN:
         lines.append(f"and {len(spec.tensors) - TENSORS_SHOWN} more; --json lists all")
-    print("\n".join(lines))
-    return codes.OK
+    return "\n".join(lines)
 
 
 def _check_path(values: flags.Values, *, reading: bool) -> None:
@@ -196,14 +226,18 @@ def _round(one: Round) -> str:
 
 def _rounds(values: flags.Values) -> int:
     with connected(values) as client:
-        rounds = client.rounds(values["MODEL"])
+        names = [one.spec.name for one in client.fragments(values["MODEL"])]
+        rounds = [(index, one) for index, name in enumerate(names) for one in client.rounds(name)]
+    rounds.sort(key=lambda pair: pair[1].round)
+    several = len(names) > 1
     if values["json"]:
-        print(json.dumps({"rounds": [asdict(one) for one in rounds]}))
+        print(json.dumps({"rounds": [asdict(one) | ({"fragment": index} if several else {}) for index, one in rounds]}))
         return codes.OK
     rows = [
-        (_round(one), ", ".join(f"{member.member}: {member.weight}" for member in one.members),
+        (_round(one) + f", fragment {index}" * several,
+         ", ".join(f"{member.member}: {member.weight or 'excluded (not finite)'}" for member in one.members),
          ", ".join(map(str, one.late)) or "-", str(sum(member.size_bytes for member in one.members)))
-        for one in rounds
+        for index, one in rounds
     ]  # fmt: skip
     print("\n".join(listing(("round", "members and weights", "late", "bytes"), rows)))
     return codes.OK
@@ -233,14 +267,14 @@ def _delete(values: flags.Values) -> int:
 
 def _confirm(client: Client, name: str) -> None:
     """Ask at the terminal. Raises CommandError unless the answer is yes, or if there is no terminal."""
-    model = client.describe(name)
+    parameters = sum(one.spec.parameters for one in client.fragments(name))
     if not sys.stdin.isatty():
         raise CommandError(
             "cannot ask for confirmation without a terminal",
             "pass --yes to delete without confirmation",
             code=codes.USAGE,
         )
-    print(f"delete {escape(name)}, {model.spec.parameters} parameters, on all servers? [y/N] ", end="", file=sys.stderr)
+    print(f"delete {escape(name)}, {parameters} parameters, on all servers? [y/N] ", end="", file=sys.stderr)
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandError("nothing was deleted", code=codes.REFUSED)

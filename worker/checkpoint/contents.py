@@ -28,11 +28,12 @@ from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
 from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.records import Record
+from paramserver.wire.runs import names_of
 from paramserver.wire.spec import Codec, Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
 from paramserver.worker.errors import CheckpointError
 
 KIND = "paramserver checkpoint"
-VERSION = 3
+VERSION = 4
 OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 32 << 20
@@ -86,7 +87,7 @@ def initial_scalars(layout: Layout) -> npt.NDArray[np.float64]:
 def weights_of(checkpoint: Checkpoint) -> Arrays:
     """The weights and buffers alone, with tied tensors under all their names."""
     views = Layout(checkpoint.spec).unflatten(checkpoint.weights)
-    return {name: views[one.name] for one in checkpoint.spec.tensors for name in (one.name, *one.aliases)}
+    return {name: views[one.name] for one in checkpoint.spec.tensors for name in names_of(one)}
 
 
 def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
@@ -141,7 +142,7 @@ def read_text(text: str) -> dict[str, Any]:
         ) from None
     if not isinstance(said, dict) or said.get("kind") != KIND:
         raise CheckpointError("not a paramserver checkpoint", "use a file that `model.save` wrote")
-    if said.get("version") not in (1, 2, VERSION):
+    if said.get("version") not in range(1, VERSION + 1):
         raise CheckpointError(
             f"format version {str(said.get('version'))[:20]}; this program reads 1 to {VERSION}",
             "upgrade paramserver",

@@ -21,7 +21,8 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from paramserver.wire.file_names import sibling
-from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, packed, unpacked, weights_of
+from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, weights_of
+from paramserver.worker.checkpoint.runs import packed_all, unpacked_all
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 SAFETENSORS, NPZ = ".safetensors", ".npz"
@@ -66,9 +67,10 @@ def _kind(path: Path) -> str:
     return path.suffix.lower()
 
 
-def write(path: Path, checkpoint: Checkpoint, *, weights_only: bool = False) -> int:
+def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int:
     """Write the file atomically, in place of any that was there. Returns its size in bytes. Raises CheckpointError."""
-    arrays, text = (weights_of(checkpoint), None) if weights_only else packed(checkpoint)
+    weights = {name: values for one in fragments for name, values in weights_of(one).items()}
+    arrays, text = (weights, None) if weights_only else packed_all(fragments)
     try:
         with _replacing(path) as temporary:
             if _kind(path) == SAFETENSORS:
@@ -84,10 +86,18 @@ def write(path: Path, checkpoint: Checkpoint, *, weights_only: bool = False) -> 
 
 
 def read(path: Path) -> Checkpoint:
+    """As `read_all`, of a file that holds one model."""
+    first, *more = read_all(path)
+    if more:
+        raise CheckpointError(f"{str(path)!r} holds a run with fragments", "expected the checkpoint of one model")
+    return first
+
+
+def read_all(path: Path) -> list[Checkpoint]:
     """Read a file and check all of it. Raises CheckpointError, which names the file."""
     try:
         arrays, text = _read_safetensors(path) if _kind(path) == SAFETENSORS else _read_npz(path)
-        return unpacked(arrays, text)
+        return unpacked_all(arrays, text)
     except CheckpointError as error:
         raise CheckpointError(f"{str(path)!r}: {error.cause}", error.hint) from None
     except OSError as error:

@@ -23,10 +23,12 @@ import numpy as np
 
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.listing import listed
+from paramserver.wire.runs import names_of
 from paramserver.wire.spec import Mode, NonFinite
 from paramserver.wire.versions import PARTS, SEPARATOR, may_be_published, part_name, rests_on
 from paramserver.worker.arguments import check_version
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
+from paramserver.worker.cluster.runs import fragments_of, models_behind
 from paramserver.worker.concurrency.tasks import all_of, beside
 from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import (
@@ -101,6 +103,8 @@ class Following:
         """How many versions came as deltas."""
         self.received = 0
         """Bytes of weights and deltas so far."""
+        self.models = [name]
+        """The trained models behind the name: itself, or the fragments of a run."""
         self._model = 0
         """Its id, when it was described last."""
         self._known: dict[int, Description] = {}
@@ -128,13 +132,17 @@ class Following:
         look_s = LOOK_S
         while True:
             try:
+                models = [self.name]
                 asked = catalogue.published(self.name, known, wait_ms)
                 described = await (beside(asked, self._catch_up()) if wait_ms else asked)
             except NotFound as error:
-                self.state = error.cause
-                await asyncio.sleep(look_s)
-                look_s = min(2 * look_s, LOOK_S_MAX)
-                continue
+                if not (fragments := await fragments_of(catalogue, self.name)):
+                    self.state = error.cause
+                    await asyncio.sleep(look_s)
+                    look_s = min(2 * look_s, LOOK_S_MAX)
+                    continue
+                described, models = fragments[0], [one.spec.name for one in fragments]
+            self.models = models
             # A checkpoint that was loaded has another id as well, but its generation is a higher epoch.
             loaded = described.spec.mode is not Mode.PUBLISHED and described.generation > self.seen[0]
             if self._model not in (0, described.model) and not loaded:
@@ -311,9 +319,10 @@ class Following:
             with contextlib.suppress(ParameterServerError):
                 await self._to.catalogue.hold(weights)
 
-    def trained(self, found: Tensors, model: Description) -> Weights:
-        """A step of a model that is trained, as a version."""
-        made, step = packed(found, None, NonFinite.ALLOW), found.version
+    def trained(self, found: Sequence[tuple[Tensors, Description]]) -> Weights:
+        """A step of a model that is trained, or a round of all fragments of a run, as a version."""
+        arrays = {name: one[t.name] for one, model in found for t in model.spec.tensors for name in names_of(t)}
+        made, step, model = packed(arrays, None, NonFinite.ALLOW), min(one.version for one, _ in found), found[0][1]
         with self._taking:
             self._held.whole(made.flat, made.size, made.named)
             contents = self._held.taken(made.size)
@@ -350,7 +359,7 @@ class Subscriber:
         self._client = client
         self._calls = client._calls
         self._core = Following(connection_of(client), name)
-        self._trained: Model | None = None
+        self._trained: dict[str, Model] = {}
 
     def pull(
         self, *, version: int | None = None, min_version: int | None = None, timeout: float | None = None
@@ -440,7 +449,8 @@ class Subscriber:
             NotFound: The name does not exist.
             DeadlineExceeded: The servers did not respond within the client's timeout.
         """
-        described = self._calls.result(self._start(self._client._catalogue.describe(self.name), None))
+        found = self._calls.result(self._start(models_behind(self._client._catalogue, self.name), None))
+        described, self._core.models = found[0], [one.spec.name for one in found]
         if described.spec.mode is Mode.PUBLISHED:
             head = described.published[-1] if described.published else None
             newest = NOTHING if head is None else (head.epoch, head.version)
@@ -464,14 +474,45 @@ class Subscriber:
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
 
         while True:
-            found, described = yield from self._of_model(start, end)
-            if found is not None:
-                weights: Weights = yield partial(self._core.trained, found, described)
+            if len(self._core.models) > 1:
+                found = yield from self._round(version, min_version, newer_than, end)
+            else:
+                tensors, described = yield from self._of_model(self.name, start, end)
+                found = [] if tensors is None else [(tensors, described)]
+            if found:
+                weights: Weights = yield partial(self._core.trained, found)
                 return weights
             now = time.monotonic()
             if now >= end:
                 raise DeadlineExceeded(f"pull of {self.name!r}", "", why="there is no newer step yet")
             yield min(max(LOOK_S, (now - began) / 4), LOOK_S_MAX, end - now)
+
+    def _round(
+        self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float
+    ) -> Waiting[list[tuple[Tensors, Description]]]:
+        """All fragments at the round that all have completed; none if that one is not wanted."""
+        generation, newest = yield from self._newest_step(end)
+        stale = newer_than is not None and (generation, newest) <= newer_than
+        if newest < version if version is not None else stale or newest < min_version:
+            return []
+
+        def pull(wanted: int | None, model: Model) -> Future[Any]:
+            return model.pull_later(version=wanted, timeout=max(0.001, end - time.monotonic()))
+
+        found = []
+        for name in self._core.models:
+            try:
+                found.append(
+                    (yield from self._of_model(name, partial(pull, newest if version is None else version), end))
+                )
+            except Gone:
+                if version is not None:
+                    raise
+                if (yield from self._newest_step(end)) != (generation, newest):
+                    return []  # the run has moved on
+                # This fragment is several rounds ahead, which happens while another one waits for a worker.
+                found.append((yield from self._of_model(name, partial(pull, None), end)))
+        return found
 
     def _newest_step(self, end: float) -> Waiting[tuple[int, int]]:
         """(generation, step)"""
@@ -480,29 +521,29 @@ class Subscriber:
             smallest = min(model.spec.tensors, key=lambda tensor: tensor.elements).name
             return model.pull_later([smallest], consistency=LINEARIZABLE, timeout=max(0.001, end - time.monotonic()))
 
-        found, described = yield from self._of_model(start, end)
-        return described.generation, found.version
+        found = []
+        for name in self._core.models:
+            found.append((yield from self._of_model(name, start, end)))
+        return found[0][1].generation, min(tensors.version for tensors, _ in found)
 
-    def _of_model(self, start: Callable[[Model], Future[T]], end: float) -> Waiting[tuple[T, Description]]:
+    def _of_model(self, name: str, start: Callable[[Model], Future[T]], end: float) -> Waiting[tuple[T, Description]]:
         """What the call gives that `start` starts, and the model that it is of."""
         while True:
             try:
-                if self._trained is None:
+                if name not in self._trained:
                     left = max(0.001, end - time.monotonic())
-                    self._trained = yield self._client._start_model(
-                        self.name, None, {}, None, None, "fp32", "fp32", Norms(), (), left
+                    self._trained[name] = yield self._client._start_model(
+                        name, None, {}, None, None, "fp32", "fp32", Norms(), (), left
                     )
-                model: Model = self._trained
+                model = self._trained[name]
                 return (yield start(model)), model._engine.model
             except FailedPrecondition as error:
-                if isinstance(error, Gone) or self._trained is None:
+                if isinstance(error, Gone) or name not in self._trained:
                     raise
-                stale, self._trained = self._trained, None
-                yield stale.close  # a checkpoint was loaded: there is another generation
+                yield self._trained.pop(name).close  # a checkpoint was loaded: there is another generation
             except NotFound:  # it was deleted: the caller waits for the name again
-                gone, self._trained = self._trained, None
-                if gone is not None:
-                    yield gone.close
+                while self._trained:
+                    yield self._trained.popitem()[1].close
                 raise
 
     def _result(self, waiting: Waiting[T]) -> T:
