@@ -5,4 +5,5 @@ set -eu
 cd "$(dirname "$0")/.."
 export JAX_PLATFORMS=cpu OMP_NUM_THREADS=1
 export XLA_FLAGS="${XLA_FLAGS:-} --xla_cpu_multi_thread_eigen=false"
-exec .venv-jax/bin/python -m pytest tests/adapters/jax "$@"
+export KERAS_BACKEND=jax
+exec .venv-jax/bin/python -m pytest tests/adapters/jax tests/adapters/keras "$@"

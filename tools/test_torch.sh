@@ -3,5 +3,5 @@
 # compare bits between runs.
 set -eu
 cd "$(dirname "$0")/.."
-export OMP_NUM_THREADS=1
-exec .venv-torch/bin/python -m pytest tests/adapters/torch "$@"
+export OMP_NUM_THREADS=1 KERAS_BACKEND=torch
+exec .venv-torch/bin/python -m pytest tests/adapters/torch tests/adapters/keras "$@"

@@ -1,0 +1,11 @@
+"""Keras 3: `DiLoCo` is a callback of `fit`. It needs the extra `keras` and one of Keras's backends."""
+
+try:
+    from paramserver.worker.keras import DiLoCo as DiLoCo
+    from paramserver.worker.keras import set_weights as set_weights
+except ModuleNotFoundError as error:
+    if error.name != "keras":
+        raise
+    raise ImportError("paramserver.keras needs Keras 3: pip install 'paramserver[keras]'") from None
+
+__all__ = ["DiLoCo", "set_weights"]
