@@ -2,6 +2,7 @@
 `pip install 'paramserver[torch]'`."""
 
 try:
+    import paramserver.worker.torch_group  # noqa: F401 - adds the support for process groups
     from paramserver.worker.diloco import DiLoCo as DiLoCo
     from paramserver.worker.torch import DistributedOptimizer as DistributedOptimizer
 except ModuleNotFoundError as error:

@@ -50,20 +50,17 @@ def entries() -> Iterator[Entry]:
 
 def _torch() -> ModuleType:
     """`paramserver.torch`, read with a stand-in for PyTorch and forgotten again."""
-    ours = ("torch", "paramserver.worker.torch", "paramserver.worker.diloco", "paramserver.torch")
-    before = {name: sys.modules.pop(name, None) for name in ours}
+    before = dict(sys.modules)
     stand_in = MagicMock()
     stand_in.optim.Optimizer = object
     stand_in.no_grad = lambda: lambda function: function
     try:
-        sys.modules["torch"] = stand_in
+        sys.modules.update(dict.fromkeys(("torch", "torch.distributed", "torch.nn.parallel"), stand_in))
         return importlib.import_module("paramserver.torch")
     finally:
-        for name, module in before.items():
-            if module is None:
-                sys.modules.pop(name, None)
-            else:
-                sys.modules[name] = module
+        for name in [name for name in sys.modules if "torch" in name or name.endswith(".diloco")]:
+            del sys.modules[name]
+        sys.modules.update(before)
 
 
 def _of(name: str, value: Any, *, members: bool) -> Iterator[Entry]:

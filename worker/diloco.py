@@ -1,86 +1,59 @@
-"""For PyTorch: many local steps between two exchanges, as DiLoCo and local SGD train over slow links.
+"""DiLoCo for PyTorch: many local steps between two exchanges, for low-bandwidth links and elastic training.
 
-    with paramserver.torch.DiLoCo(net, inner, name="mine", sync_every=500):
-        ...  # the usual loop: loss.backward(), inner.step(), inner.zero_grad()
-
-After `sync_every` steps of the inner optimizer each worker contributes what they changed in its parameters to a round
-of the model, whose servers run the outer optimizer over the mean; then it goes on from the weights after the round.
-
-Owns the count of local steps, and what becomes of those that no round has counted. Invariants: parameters change only
-within the inner optimizer's step, in place; what local steps changed is contributed once, and again only if no round
-counted it; the inner optimizer's state is never touched. Must not know: rosters, blocks, streams, servers.
+This module connects a module and its optimizer to the framework-independent `local_steps.Run`.
 """
 
 from __future__ import annotations
 
-import itertools
+import contextlib
 import logging
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import fields
 from types import TracebackType
 from typing import Any
 
 import torch
 
-from paramserver.wire.optimizers import EXPECTED, OptimizerSpec, momentum
-from paramserver.wire.spec import WEIGHT_MAX, Mode
-from paramserver.worker.arguments import given_fields
-from paramserver.worker.client import Client, connect
-from paramserver.worker.errors import DeadlineExceeded, InvalidArgument, NotFound
-from paramserver.worker.futures import Future
+from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.worker.client import Client
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.local_steps.run import CountsProcesses, Run
+from paramserver.worker.local_steps.settings import USUAL_OUTER, Settings
 from paramserver.worker.model import Model
-from paramserver.worker.pytorch.weights import checked
-from paramserver.worker.spec import rounds
-from paramserver.worker.tensors import Contributed, Tensors
+from paramserver.worker.pytorch.module_tensors import ModuleTensors
+from paramserver.worker.pytorch.process_group import (
+    ProcessGroup,
+    TorchGroup,
+    group_of,
+    is_sharded,
+    local_part,
+    reshard,
+    wrappers_around,
+)
+from paramserver.worker.pytorch.replica import OUTSIDE, OUTSIDE_HINT, TorchReplica, Watch
 
 __all__ = ["DiLoCo"]
-
-LATE = ("drop", "carry")
-PATIENCE_S = 5.0
-"""Beside the grace: how long local steps wait for an exchange, before they go on beside it."""
-EXCHANGE_S_MAX = 86_400.0
-"""The longest that a call may take. Then the inner optimizer's step raises DeadlineExceeded."""
 
 log = logging.getLogger("paramserver.diloco")
 
 
-class _Fragment:
-    """Some of the parameters, which are exchanged at the same time: a model of their own on the servers."""
-
-    def __init__(self, model: Model, parameters: Mapping[str, torch.nn.Parameter], phase: int) -> None:
-        self.model = model
-        self.parameters = parameters
-        self.phase = phase
-        """At which local step, of `sync_every`, it is exchanged."""
-        self.base = model.join()
-        """The weights that local steps started from."""
-        self.steps = 0
-        """Local steps that no round has counted."""
-        self.sent: dict[str, torch.Tensor] = {}
-        """Of the contribution that is on its way: base - parameters."""
-        self.sent_steps = 0
-        self.future: Future[Contributed] | None = None
-        self.age = 0
-        """Local steps since it was sent."""
-        self.overdue = False
-        """Local steps went on without it, and are kept."""
-
-    def moved(self) -> dict[str, torch.Tensor]:
-        """base - parameters, as float32 on the host."""
-        return {name: here - one.detach().cpu().float() for name, one, here in self._pairs(self.base)}
-
-    def set(self, weights: Tensors, kept: Mapping[str, torch.Tensor] | None = None) -> None:
-        """Parameters = weights, less what `kept` says. Local steps start from `weights` then."""
-        for name, parameter, value in self._pairs(weights):
-            parameter.copy_(value if kept is None else value - kept[name])
-        self.base = weights
-
-    def _pairs(self, weights: Tensors) -> list[tuple[str, torch.nn.Parameter, torch.Tensor]]:
-        return [(name, one, torch.from_numpy(weights[name])) for name, one in self.parameters.items()]
-
-
 class DiLoCo:
-    """Exchanges the parameters of `net` in rounds while `inner` trains them. A context manager. Workers may come, die
-    and leave at any time."""
+    """Exchanges the parameters and buffers of a module in rounds while any PyTorch optimizer trains it.
+
+    After `sync_every` steps of the inner optimizer, each worker contributes what these steps changed (its
+    pseudo-gradient). The servers apply the outer optimizer to the mean, and the worker continues from the result.
+    Workers may join, fail and leave at any time. A DDP or FSDP2 process group is one worker. This is a context manager.
+
+    Example:
+        ```python
+        inner = torch.optim.AdamW(net.parameters(), lr=4e-4)
+        with paramserver.torch.DiLoCo(net, inner, name="run1", sync_every=500) as diloco:
+            for _ in diloco.steps(rounds=20):
+                loss_of(next(batches)).backward()
+                inner.step()
+                inner.zero_grad()
+        ```
+    """
 
     def __init__(
         self,
@@ -100,191 +73,169 @@ class DiLoCo:
         weight: int | None = None,
         late: str = "drop",
         timeout: float | None = None,
+        process_group: ProcessGroup | None = None,
         **options: Any,
     ) -> None:
-        """Open the model, join its rounds, and set all trained parameters to its newest weights, which at first are
-        those of the worker that came first.
+        """Open or create the run, join it, and set `net` to its newest weights: at first those of the first worker.
 
-        inner: any optimizer of torch. Its state is this worker's own: a worker that is started again begins with a new
-            one, unless it loads what it saved.
-        name: the model's name; of several fragments NAME.0, NAME.1 and so on.
-        servers: as for `paramserver.connect`, or a `paramserver.Client`, which stays open when this is closed. None:
-            from the environment, as `paramserver launch` sets it.
-        sync_every: local steps between two exchanges of a parameter.
-        outer: what the servers do with the mean of what the workers changed. None: momentum(0.7, 0.9, nesterov=True).
-            sgd(1.0) takes the mean of the workers' weights: local SGD.
-        codec: how it travels: "bf16", "fp32", "fp16", "int8", "topk".
-        fragments: parts of the parameters that are exchanged one after the other, spread over `sync_every` steps. It
-            stays the same for as long as the run exists.
-        delay: local steps that go on while a fragment is exchanged.
-        alpha: how much of the local weights is kept when it was exchanged: 0 none, also of what changed meanwhile; 1
-            all.
-        min_workers, grace: as of `paramserver.rounds`.
-        weight: how much this worker counts. None: the number of its local steps.
-        late: what becomes of local steps that came too late for their round: "drop" forgets them, "carry" takes them
-            into the next one. A warning is logged then.
-        timeout: seconds for opening the model; None: the client's.
-        options: those of `Client.model`: weights_codec, log_codec, clip_norm, reject_norm, non_finite, block_bytes.
+        Args:
+            net: The module. It may be compiled, wrapped in DistributedDataParallel, or sharded with `fully_shard`.
+            inner: Any optimizer of PyTorch, also as Accelerate or Lightning wraps it. Its state is not exchanged.
+            name: The name of the run.
+            servers: As for `paramserver.connect`, or a `paramserver.Client`, which stays open when this is closed.
+                None reads the environment that `paramserver launch` sets.
+            sync_every: The number of local steps between two exchanges of a parameter.
+            outer: The optimizer that the servers apply to the mean pseudo-gradient. None is
+                `momentum(0.7, 0.9, nesterov=True)`. `sgd(1.0)` averages the workers' weights, which is local SGD.
+            codec: How pseudo-gradients are sent: "bf16", "fp32", "fp16", "int8" or "topk".
+            fragments: The number of parts that are exchanged in turn, spread over `sync_every` steps. A run keeps it.
+            delay: The number of local steps that continue while a fragment is exchanged.
+            alpha: The share of the local weights that is kept after an exchange, from 0 to 1.
+            min_workers: The number of workers that a round waits for. A process group counts once.
+            grace: The seconds for which a round then waits for the remaining workers.
+            weight: This worker's weight in the mean. None is its number of local steps.
+            late: What happens to local steps that miss their round: "drop" discards them, and "carry" adds them to
+                the next round. A warning is logged in both cases.
+            timeout: Seconds for opening the run. None uses the client's timeout.
+            process_group: The processes that form this worker, all of which must make this call. None uses the group
+                of a DDP or FSDP2 module, and otherwise only this process.
+            **options: Those of `Client.model`: weights_codec, log_codec, clip_norm, reject_norm, non_finite and
+                block_bytes.
 
-        Raises InvalidArgument, SpecMismatch (the model exists and is another), ResourceExhausted (there are as many
-        workers as there can be), Unavailable, DeadlineExceeded."""
-        _check(inner, sync_every, fragments, delay, alpha, weight, late)
-        outer = momentum(0.7, 0.9, nesterov=True) if outer is None else outer
-        if not isinstance(outer, OptimizerSpec):
-            raise InvalidArgument(f"outer {type(outer).__name__}", f"expected {EXPECTED}")
-        mode = rounds(min_workers=min_workers, grace=grace)
-        self._name = name
-        trained = {
-            one: parameter for one, parameter in checked(net.named_parameters()).items() if parameter.requires_grad
-        }
-        parts = _split(trained, fragments)
-        self._sync_every, self._delay, self._alpha = sync_every, delay, alpha
-        self._weight, self._late = weight, late
-        self._patience_s = grace + PATIENCE_S
-        self._steps = 0
-        self._fragments: list[_Fragment] = []
-        self._owns_client = not isinstance(servers, Client)
-        self._client = servers if isinstance(servers, Client) else connect(servers, **given_fields(timeout=timeout))
-        try:
-            there = _fragments_of(self._client, name, trained)
-            if there not in (0, fragments):
-                raise InvalidArgument(
-                    f"fragments {fragments}: the run {name!r} has {there}",
-                    f"pass fragments={there} to go on with it, or another name to begin a new one",
+        Raises:
+            InvalidArgument: An option or a tensor is not supported, or the processes of the group disagree.
+            FailedPrecondition: The frozen parameters differ from the run's, or a process of the group is missing.
+            SpecMismatch: The run exists with other tensors or options.
+            ResourceExhausted: The run already has the maximum number of workers.
+            Unavailable: No server responds.
+        """
+        self._inner = inner = _unwrapped(inner)
+        settings = Settings(
+            name=name,
+            sync_every=sync_every,
+            outer=USUAL_OUTER if outer is None else outer,
+            codec=codec,
+            fragments=fragments,
+            delay=delay,
+            alpha=alpha,
+            min_workers=min_workers,
+            grace=grace,
+            weight=weight,
+            late=late,
+            timeout=timeout,
+            options=options,
+        )
+        self._tensors = tensors = ModuleTensors(net)
+        own = set(map(id, net.parameters()))
+        if any(one.requires_grad and id(one) not in own for group in inner.param_groups for one in group["params"]):
+            raise InvalidArgument(OUTSIDE, OUTSIDE_HINT)
+        self._wrappers = wrappers_around(tensors.parameters.values())
+        self._group = group_of(tensors.parameters, self._wrappers, process_group)
+        self._has_state = {id(one) for one, state in inner.state.items() if state}
+        self._checked_wrappers = process_group is not None
+        with contextlib.ExitStack() as undo:
+            try:
+                replicated = not any(map(is_sharded, tensors.parameters.values()))
+                self._run = self._open(settings, servers, replicated and process_group is None and self._group.size > 1)
+            except CountsProcesses:
+                log.warning(
+                    "the run %r was created with one worker per DistributedDataParallel process, and continues that "
+                    "way. Its processes stay equal only if min_workers is the number of all processes",
+                    name,
                 )
-            for number, part in enumerate(parts):
-                model = self._client.model(
-                    name if fragments == 1 else f"{name}.{number}",
-                    {one: tuple(parameter.shape) for one, parameter in part.items()},
-                    optimizer=outer,
-                    mode=mode,
-                    initial={one: parameter.detach().cpu().float().numpy() for one, parameter in part.items()},
-                    codec=codec,
-                    timeout=timeout,
-                    **options,
-                )
-                phase = (number + 1) * sync_every // fragments % sync_every
-                self._fragments.append(_Fragment(model, part, phase))
-            with torch.no_grad():
-                for fragment in self._fragments:
-                    fragment.set(fragment.base)
-            self._hook = inner.register_step_post_hook(self._stepped)
-        except BaseException:
-            self._close_models()
-            raise
+                self._group = TorchGroup(None)
+                self._run = self._open(settings, servers, False)
+            undo.callback(self._run.close)
+            self._watch = Watch(tensors, inner, self._run.exchanged)
+            undo.callback(self._watch.close)
+            undo.callback(inner.register_step_pre_hook(self._before_step).remove)
+            undo.callback(inner.register_step_post_hook(self._after_step).remove)
+            self._closing = undo.pop_all()
+
+    def _open(self, settings: Settings, servers: str | Sequence[str] | Client | None, may_count_processes: bool) -> Run:
+        replica = TorchReplica(self._tensors, self._group)
+        shared = {one.name: getattr(settings, one.name) for one in fields(settings) if one.name != "options"}
+        shared |= {**settings.options, **{f"tensor {name!r}": entry for name, entry in replica.entries.items()}}
+        shared |= {f"the type of {name!r}": self._tensors[name].dtype for name in self._tensors}
+        self._group.agree("DiLoCo", shared, settings.timeout)
+        return Run(
+            settings,
+            servers,
+            replica,
+            self._group,
+            before_exchange=lambda: self._watch.before_exchange(),
+            after_reset=self._after_reset,
+            may_count_processes=may_count_processes,
+        )
 
     @property
     def models(self) -> tuple[Model, ...]:
-        """The `paramserver.Model` of each fragment. Its `round` is the next one; `why()` says what an exchange waits
-        for."""
-        return tuple(fragment.model for fragment in self._fragments)
+        """The `paramserver.Model` of each fragment; empty except in the first process of a group. Its `why()` reports
+        what an exchange waits for."""
+        return tuple(self._run.models)
 
     @property
     def round(self) -> int:
-        """The next round of the fragment that is furthest behind: what a loop may run up to."""
-        return min(model.round for model in self.models)
+        """The number of rounds that all fragments have completed. It is the same in all processes of a group."""
+        return self._run.round
+
+    @property
+    def global_step(self) -> int:
+        """The position of the run in local steps: `round * sync_every` plus the steps since.
+
+        A restarted or new worker begins at the run's position, so a learning-rate schedule that is a function of this
+        value continues. After a late or slow exchange it jumps to the position of the other workers.
+        """
+        return self._run.global_step
 
     def steps(self, *, rounds: int) -> Iterator[int]:
-        """Counts this worker's local steps from 0, until the run has made so many rounds: `for step in
-        diloco.steps(rounds=20)`. If all were made before, a warning says so, and how to start over. Raises Forked."""
-        if self.round >= rounds:
-            log.warning(
-                "nothing to train: run %r is at round %d of %d already. To go on, ask for more rounds; to start over, "
-                "take another name",
-                self._name,
-                self.round,
-                rounds,
-            )
-        return itertools.takewhile(lambda _: self.round < rounds, itertools.count())
+        """Count this worker's local steps from 0 until the run has completed `rounds` rounds.
 
-    # --- local steps
+        A warning is logged if it has completed them before.
+        """
+        return self._run.steps(rounds)
+
+    def reset(self) -> None:
+        """Discard the local steps, the gradients and the inner optimizer's state, and continue from the run's weights.
+
+        Call this after `NonFinite` or `NormTooLarge`. All processes of a group must call it.
+
+        Raises:
+            DeadlineExceeded: The weights did not arrive in time.
+        """
+        reshard(self._tensors.module)
+        self._run.reset()
+
+    def _after_reset(self) -> None:
+        self._watch.accept()
+        self._inner.zero_grad()
+        for parameter, state in list(self._inner.state.items()):
+            if id(parameter) not in self._has_state:
+                del self._inner.state[parameter]
+            else:  # an optimizer such as Adagrad creates its state only in its constructor
+                for value in filter(torch.is_tensor, state.values()):
+                    local_part(value).zero_()
+
+    def _before_step(self, *_: Any) -> None:
+        if not self._checked_wrappers:
+            if any(one not in self._wrappers for one in wrappers_around(self._tensors.parameters.values())):
+                raise FailedPrecondition(
+                    "the module was wrapped in DistributedDataParallel after DiLoCo was created",
+                    "wrap it first, so that its process group becomes one worker",
+                )
+            self._checked_wrappers = True
+        self._watch.before_step()
 
     @torch.no_grad()
-    def _stepped(self, *_: Any) -> None:
-        """The hook, called after each step of the inner optimizer."""
-        self._steps += 1
-        phase = self._steps % self._sync_every
-        for fragment in self._fragments:
-            fragment.steps += 1
-            fragment.age += 1
-            if fragment.future is not None:
-                if fragment.age == self._delay or (fragment.overdue and fragment.future.done()):
-                    self._finish(fragment)
-            if phase == fragment.phase:
-                if fragment.future is not None:
-                    self._wait(fragment)  # one exchange may be overdue, not two
-                self._send(fragment)
-                if not self._delay:
-                    self._finish(fragment)
-
-    def _send(self, fragment: _Fragment) -> None:
-        fragment.sent, fragment.sent_steps = fragment.moved(), fragment.steps
-        fragment.age, fragment.overdue = 0, False
-        moved = {name: one.numpy() for name, one in fragment.sent.items()}
-        weight = fragment.sent_steps if self._weight is None else self._weight
-        # One call, however long it takes: a thin link may need minutes for it.
-        fragment.future = fragment.model.contribute(moved, weight=weight, timeout=EXCHANGE_S_MAX)
-
-    def _finish(self, fragment: _Fragment) -> None:
-        """Go on from the weights after the round; or, while they do not come, with local steps."""
-        future = fragment.future
-        assert future is not None
-        try:
-            done = future.result(timeout=self._patience_s)
-        except DeadlineExceeded as error:
-            if future.done():
-                raise
-            fragment.overdue = True
-            log.warning("%s: the exchange goes on beside local steps: %s", fragment.model.name, error)
-        else:
-            self._take(fragment, done)
-
-    def _wait(self, fragment: _Fragment) -> None:
-        """As `_finish`, but however long it takes."""
-        while fragment.future is not None:
-            self._finish(fragment)
-
-    def _take(self, fragment: _Fragment, done: Contributed) -> None:
-        fragment.future = None
-        fragment.steps -= fragment.sent_steps
-        if fragment.overdue:
-            self._steps = fragment.phase  # the others count from the end of this round, too
-        since = {name: one - fragment.sent[name] for name, one in fragment.moved().items()}
-        """What local steps changed after it was sent."""
-        if not done.counted:
-            log.warning(
-                "%s: %d local steps came too late for their round, and are %s. If this goes on, this worker is slower "
-                "than the others: give it a smaller sync_every",
-                fragment.model.name,
-                fragment.sent_steps,
-                "taken into the next one" if self._late == "carry" else "forgotten",
-            )
-        if not done.counted and self._late == "carry":
-            fragment.steps += fragment.sent_steps
-            fragment.set(done.weights, fragment.moved())
-        elif fragment.overdue or not done.counted:
-            fragment.set(done.weights, since)
-        elif self._alpha:
-            local = {name: one.detach().cpu().float() for name, one in fragment.parameters.items()}
-            away = {name: self._alpha * (torch.from_numpy(done.weights[name]) - one) for name, one in local.items()}
-            fragment.set(done.weights, away)
-        else:
-            fragment.set(done.weights)
-
-    # --- the end
+    def _after_step(self, *_: Any) -> None:
+        self._run.stepped()
 
     def close(self) -> None:
-        """Leave the rounds, remove the hook, and close the client unless it was passed to the constructor. Local steps
-        since the last exchange stay in the parameters, and reach nobody else. Raises FailedPrecondition in a callback
-        of the client."""
-        self._hook.remove()
-        self._close_models()
+        """Leave the run, remove the hooks, and close the client unless it was passed to the constructor.
 
-    def _close_models(self) -> None:
-        for fragment in self._fragments:
-            fragment.model.close()
-        if self._owns_client:
-            self._client.close()
+        Local steps since the last exchange stay in the parameters, but reach no other worker.
+        """
+        self._closing.close()
 
     def __enter__(self) -> DiLoCo:
         return self
@@ -294,67 +245,16 @@ class DiLoCo:
     ) -> None:
         try:
             if kind is None:
-                with torch.no_grad():
-                    for fragment in self._fragments:
-                        self._wait(fragment)
+                reshard(self._tensors.module)
+                self._run.drain()
         finally:
             self.close()
 
 
-def _check(inner: Any, sync_every: Any, fragments: Any, delay: Any, alpha: Any, weight: Any, late: Any) -> None:
-    """Raises InvalidArgument."""
+def _unwrapped(inner: Any) -> torch.optim.Optimizer:
+    """The optimizer that makes the steps. The wrappers of Accelerate and Lightning keep it as `optimizer`."""
+    while isinstance(getattr(inner, "optimizer", None), torch.optim.Optimizer):
+        inner = inner.optimizer
     if not isinstance(inner, torch.optim.Optimizer):
         raise InvalidArgument(f"inner {type(inner).__name__}", "expected an optimizer of torch.optim")
-    for field, value, least, most in (
-        ("sync_every", sync_every, 1, WEIGHT_MAX),
-        ("fragments", fragments, 1, sync_every),
-        ("delay", delay, 0, sync_every - 1 if isinstance(sync_every, int) else 0),
-        ("weight", 1 if weight is None else weight, 1, WEIGHT_MAX),
-    ):
-        if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
-            raise InvalidArgument(f"{field} {value!r}", f"expected a whole number from {least} to {most}")
-    if isinstance(alpha, bool) or not isinstance(alpha, int | float) or not 0 <= alpha <= 1:
-        raise InvalidArgument(f"alpha {alpha!r}", "expected a number from 0 to 1")
-    if late not in LATE:
-        raise InvalidArgument(f"late {late!r}", f"expected one of {', '.join(map(repr, LATE))}")
-
-
-def _fragments_of(client: Client, name: str, parameters: Collection[str]) -> int:
-    """How many the run of that name has; 0: there is no such run."""
-
-    def tensors(model: str) -> set[str]:
-        try:
-            found = client.describe(model)
-        except NotFound:
-            return set()
-        return {one.name for one in found.spec.tensors} if found.open and found.spec.mode is Mode.ROUNDS else set()
-
-    wanted, seen = set(parameters), set[str]()
-    if tensors(name) == wanted:
-        return 1
-    for number in itertools.count():
-        more = tensors(f"{name}.{number}")
-        if not more:
-            break
-        seen |= more
-    return number if seen == wanted else 0
-
-
-def _split(parameters: dict[str, torch.nn.Parameter], fragments: int) -> list[dict[str, torch.nn.Parameter]]:
-    """Runs of whole tensors, of about as many elements each. Raises InvalidArgument if there are not enough."""
-    if len(parameters) < fragments:
-        raise InvalidArgument(
-            f"fragments {fragments}", f"expected at most {len(parameters)}, the tensors that require a gradient"
-        )
-    parts: list[dict[str, torch.nn.Parameter]] = [{}]
-    left = sum(parameter.numel() for parameter in parameters.values())
-    names = list(parameters)
-    size = 0
-    for position, name in enumerate(names):
-        parts[-1][name] = parameters[name]
-        size += parameters[name].numel()
-        missing = fragments - len(parts)
-        if missing and (size >= left / (missing + 1) or len(names) - position - 1 == missing):
-            left, size = left - size, 0
-            parts.append({})
-    return parts
+    return inner

@@ -100,9 +100,12 @@ class ModelSteps(ModelPull):
         """
         return self._until(until, "step")
 
+    def _warn_finished(self, until: int, unit: str) -> None:
+        log.warning("%s", finished(self.name, self.step, until, self._engine.servers, unit))
+
     def _until(self, until: int, unit: str) -> Iterator[int]:
         if self.step >= until:
-            log.warning("%s", finished(self.name, self.step, until, self._engine.servers, unit))
+            self._warn_finished(until, unit)
         while True:
             if self._between_steps is not None:
                 self._between_steps()

@@ -13,9 +13,8 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from types import TracebackType
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import torch
 
@@ -32,6 +31,7 @@ from paramserver.worker.pytorch import loading
 from paramserver.worker.pytorch.connection import Connection, once_free
 from paramserver.worker.pytorch.gradients import Gradients
 from paramserver.worker.pytorch.hyperparameters import Hyperparameters, check_no_state, to_torch
+from paramserver.worker.pytorch.process_group import ProcessGroup, is_distributed
 from paramserver.worker.pytorch.rates import Rate
 from paramserver.worker.pytorch.tracking import Tracker
 from paramserver.worker.pytorch.weights import Weights, named_groups
@@ -62,6 +62,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
     _step_supports_amp_scaling = True
     """A GradScaler then calls `step` even after an overflow, so that this rank can skip the step for all ranks."""
 
+    _group_class: ClassVar[type[DistributedOptimizer]]
+    """The subclass for process groups, which `torch_group.py` sets."""
+
+    def __new__(cls, *given: Any, **options: Any) -> DistributedOptimizer:
+        module = given[1] if len(given) > 1 else options.get("named_parameters")
+        grouped = options.get("process_group") is not None or is_distributed(module)
+        return super().__new__(cls._group_class if grouped and cls is DistributedOptimizer else cls)
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer | OptimizerSpec,
@@ -75,6 +83,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         unused: str | None = None,
         timeout: float | None = None,
         max_grad_norm: float | None = None,
+        process_group: ProcessGroup | None = None,
         **options: Any,
     ) -> None:
         """Open or create the model, take a rank, and set the module to the model's weights: at first those of rank 0.
@@ -82,7 +91,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Args:
             optimizer: SGD, Adam, AdamW, Adagrad or RMSprop of `torch.optim`, with any parameter groups; or one of
                 paramserver's, such as `paramserver.adam(1e-3)`.
-            named_parameters: the module, without a DDP wrapper. With `net.named_parameters()` in its place, buffers
+            named_parameters: the module. With `net.named_parameters()` in its place, buffers
                 are not stored. Parameters may be float32, bfloat16 or float16, on any device.
             name: the model's name on the servers.
             servers: as for `paramserver.connect`, or a `paramserver.Client`, which stays open when this is closed.
@@ -96,6 +105,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             timeout: seconds, for every call. None uses that of a client that is passed; otherwise it is 600 for a
                 model with parameter groups, and 30 for another.
             max_grad_norm: clip the mean gradient to this global norm. `grad_norm` then reports the norm.
+            process_group: the processes that together are one rank, all of which make the same calls. `rank` and
+                `ranks` then count groups. None uses the group of a DDP or FSDP2 module, and otherwise one process.
             **options: those of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
                 block_bytes, reject_norm, and clip_norm, which clips each rank's own gradient.
 
@@ -287,7 +298,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._check_before_first_step()
         model = self.model
         given = {name: one for name, one in objects.items() if one is not None}
-        tracker = Tracker(model, self._weights, self.param_groups, given, self._timeout, self._check_before_first_step)
+        tracker = self._new_tracker(given)
         try:
             step, state = tracker.find() or (model.step, None)
             if step < model.step:
@@ -297,7 +308,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             tracker.close()
             raise
         self._tracker, self._checked = tracker, False
-        model._plan = replace(model._plan, tracked=tracker.names)
+        tracker.announce()
+
+    def _new_tracker(self, objects: dict[str, Any]) -> Tracker:
+        beginning = self._check_before_first_step
+        return Tracker(self.model, self._weights, self.param_groups, objects, self._timeout, beginning)
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epochs up to `count`, starting with the one in which a resumed run stopped. Use it in place of
@@ -345,18 +360,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
             InvalidArgument: it contains the moments of a PyTorch optimizer.
         """
         check_no_state(state_dict.get("state", {}).values())
-        step = state_dict.get("step", self.model.step)
+        self._check_checkpoint_step(state_dict.get("step", self.model.step))
+        groups = self.param_groups
+        super().load_state_dict(state_dict)
+        for group, loaded in zip(groups, self.param_groups, strict=True):
+            group.update(loaded)
+        self.param_groups, self._restored = groups, True
+
+    def _check_checkpoint_step(self, step: int) -> None:
         if step not in (self.model.step, self.model.step + self._replaying):
             raise FailedPrecondition(
                 f"the checkpoint of step {step} is {'older' if step < self.model.step else 'newer'} than model "
                 f"{self.model.name!r}, which is at step {self.model.step} on the servers",
                 "resume from the servers with track(), or restore them from a file with `paramserver model load`",
             )
-        groups = self.param_groups
-        super().load_state_dict(state_dict)
-        for group, loaded in zip(groups, self.param_groups, strict=True):
-            group.update(loaded)
-        self.param_groups, self._restored = groups, True
 
     def broadcast_parameters(self) -> None:
         """Set the module to the model's current weights, which undoes any other change to them. The constructor does
@@ -397,7 +414,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Raises FailedPrecondition: the parameter groups are fixed when the model is created."""
-        if hasattr(self, "_gradients"):
+        if hasattr(self, "_closing"):
             raise FailedPrecondition(
                 "a second parameter group cannot be added" if self._stock is None else "no group can be added later",
                 "create an optimizer of torch.optim with all groups first; a frozen parameter may be unfrozen later",
@@ -528,15 +545,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise InvalidArgument(named, "was it part of the loss? unused='zeros' counts it as zeros")
         return trained.keys() - (missing if self._unused == "skip" else ())
 
-    def _after_step(self) -> None:
-        model, tracker = self.model, self._tracker
+    def _finish_step(self, skipped: bool) -> None:
         if self._stock is not None:
             self._stock._opt_called = True  # or a scheduler that is attached to it warns that it made no step
-        if tracker is not None:
-            for scaler in tracker.scalers() if model.skipped and hasattr(self, "found_inf") else ():
+        if (tracker := self._tracker) is not None:
+            for scaler in tracker.scalers() if skipped and hasattr(self, "found_inf") else ():
                 for found in scaler._found_inf_per_device(self).values():
                     found.fill_(1.0)  # as under DDP, an overflow on any rank lowers the scale on all
             tracker.after_step()
+
+    def _after_step(self) -> None:
+        model = self.model
+        self._finish_step(model.skipped)
         if model._engine.identical and not self._warned:
             self._warned = True
             log.warning(

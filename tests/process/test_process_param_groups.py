@@ -14,6 +14,8 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.processes import Child
+from paramserver.wire.spec import TensorSpec
+from paramserver.worker.local_steps.opening import open_model
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM
 
@@ -119,6 +121,17 @@ def test_gather_is_safe_for_a_rank_that_restarts_alone(cluster):
         assert first.push_pull(GRADIENTS).result().version == pushed.result().version == 2
 
 
+def assert_rounds_fall_back(client, name):
+    """A DiLoCo script of the older release must still run: without buffers, and a NaN skips the round for all."""
+    zeros = {"w": np.zeros(2, np.float32), "mean": np.zeros(2, np.float32)}
+    tensors = [TensorSpec("w", (2,)), TensorSpec("mean", (2,), buffer=True)]
+    options = {"mode": paramserver.rounds(), "non_finite": paramserver.NonFinite.SKIP}
+    with open_model(client, name, tensors, paramserver.sgd(1.0), zeros, **options) as model:
+        assert list(model.join()) == ["w"]
+        done = model.contribute({"w": np.float32([1, np.nan])}).result()
+        assert (done.round, done.excluded, done.weights["w"].tolist()) == (1, True, [0, 0])
+
+
 @pytest.mark.timeout(300)
 def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
     with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
@@ -134,6 +147,7 @@ def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp
                     grouped(client, "new")
                 with pytest.raises(errors.FailedPrecondition, match="older version"):
                     model.gather(1, step=0)
+                assert_rounds_fall_back(client, f"rounds {node}")
                 healthy = cluster.command("health", "--wait", "60", "--without", str(node))
                 assert healthy.returncode == 0, healthy.stdout + healthy.stderr
                 replaced = cluster.servers[node]

@@ -8,7 +8,8 @@ Checks what the caller gives, and runs the rest on the client's thread. Must not
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.contents import Contents, checked, checked_dtype, packed
 from paramserver.worker.publish.parts import PartPublishing
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published, Publishing
+from paramserver.worker.publish.sharded import gathered, group_for
 from paramserver.worker.spec import check_name
 
 if TYPE_CHECKING:
@@ -60,6 +62,7 @@ class Publisher:
         keep_bytes: int | None = None,
         part: tuple[int, int] | None = None,
         timeout: float | None = None,
+        process_group: Any = None,
     ) -> None:
         """Take the lease on `name`, and create the name if it does not exist.
 
@@ -75,6 +78,8 @@ class Publisher:
             keep_bytes: A limit on versions and deltas together, or None. The newest version is always kept.
             part: `(index, count)`, if `count` processes each publish some of the tensors. Indexes start at 0.
             timeout: Seconds to wait for the lease request. None uses the client's timeout.
+            process_group: A group of `torch.distributed` whose processes all create this publisher and make the same
+                calls. The first one takes the lease, and gathers an FSDP2 state dict one tensor at a time.
 
         Raises:
             RankTaken: Another publisher holds the lease. The error names it and reports when its lease expires.
@@ -83,7 +88,9 @@ class Publisher:
             InvalidArgument: An argument is invalid.
         """
         self._set_up(client, name, dtype, non_finite, Keep(keep, keep_deltas, keep_bytes), part)
-        self._calls.result(self._start_open(timeout))
+        self._group = group_for(process_group)
+        self._group.agree("Publisher", {"name": name, "dtype": dtype, "part": part}, timeout)
+        self._group.decide(lambda: self._calls.result(self._start_open(timeout)))
 
     def _set_up(
         self,
@@ -153,7 +160,11 @@ class Publisher:
             Closed: The publisher or its client is closed.
             Forked: The client was created before a fork.
         """
-        return self._calls.result(self._start_publish(weights, version, timeout))
+        whole = gathered(weights, self._group)
+        return self._in_first_process(lambda: self._start_publish(whole, version, timeout))
+
+    def _in_first_process(self, start: Callable[[], Future[Published]]) -> Published:
+        return Published(**self._group.decide(lambda: asdict(self._calls.result(start()))))
 
     def _start_publish(self, weights: Mapping[str, Any], version: int, timeout: float) -> Future[Published]:
         self._check()
@@ -181,7 +192,7 @@ class Publisher:
             Closed: The publisher or its client is closed.
             Forked: The client was created before a fork.
         """
-        return self._calls.result(self._start_rollback(to, timeout))
+        return self._in_first_process(lambda: self._start_rollback(to, timeout))
 
     def _start_rollback(self, to: int, timeout: float | None) -> Future[Published]:
         self._check()
@@ -196,7 +207,7 @@ class Publisher:
         Raises:
             DeadlineExceeded: The servers did not respond. The lease then expires automatically.
         """
-        closing = self._start_close()
+        closing = self._start_close() if self._group.leads else None
         if closing is not None:
             self._calls.result(closing)
 

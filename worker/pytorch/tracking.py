@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -75,6 +76,10 @@ class Tracker:
     def names(self) -> str:
         return ", ".join(self._objects) or "the random state"
 
+    def announce(self) -> None:
+        """Name the tracked objects in every step, so that ranks that track others are rejected."""
+        self._model._plan = replace(self._model._plan, tracked=self.names)
+
     def scalers(self) -> list[Any]:
         return [one.target for one in self._objects.values() if isinstance(one.target, torch.amp.GradScaler)]
 
@@ -86,19 +91,28 @@ class Tracker:
 
     def find(self) -> tuple[int, dict[str, Any]] | None:
         """The step to resume at and its record; None if there is none. Raises FailedPrecondition for other objects."""
+        return self._resumable(*self._newest())
+
+    def _newest(self) -> tuple[Record | None, Record | None]:
+        """The record to resume from, and this rank's own."""
         model, step = self._model, self._model.step
         own, index = self._get(step, model.rank or 0)
-        record = own
         if model.spec.mode is Mode.ELASTIC and (own is None or own.step < step - 1):
             # The others have continued without this rank, which takes over their schedule but not their data.
             newest = max((one for one in index if one.key == KEY), key=lambda one: one.step, default=None)
-            record = None if newest is None else self._get(step, newest.rank)[0]
+            return None if newest is None else self._get(step, newest.rank)[0], own
+        return own, own
+
+    def _resumable(self, record: Record | None, own: Record | None) -> tuple[int, dict[str, Any]] | None:
+        model, step = self._model, self._model.step
         if record is None or record.step < step - 1:
             if step:
                 message = "model %r resumes at step %d, which has no tracked state: %s will start from the beginning"
                 log.warning(message, model.name, step, self.names)
             return None
         state = plain_data.loads(record.value)
+        if "processes" in state:  # a process group has stored it
+            state, own = plain_data.loads(state["processes"][0]), None
         if state["objects"].keys() != self._objects.keys():
             if not step:
                 return None
@@ -268,8 +282,11 @@ class Tracker:
         if self._stored or self._record is None:
             return
         self.wait()
+        self._put(self._record)
+
+    def _put(self, value: bytes) -> None:
         model, engine = self._model, self._model._engine
-        work = engine.values.put(engine.lease, Record(KEY, model.rank or 0, model.step, self._record))
+        work = engine.values.put(engine.lease, Record(KEY, model.rank or 0, model.step, value))
         what = f"tracked state of step {model.step} of {model.name!r}"
         self._storing, self._stored = model._calls.start(work, self._timeout, what, engine.values.why), True
 

@@ -62,11 +62,6 @@ class Weights:
         """The tensors of the module's state dict, each under its first name."""
         first: dict[int, str] = {}
         for prefix, owner in module.named_modules(remove_duplicate=False):
-            if isinstance(owner, torch.nn.parallel.DistributedDataParallel):
-                raise InvalidArgument(
-                    "the module is wrapped in DistributedDataParallel",
-                    "remove the wrapper, because the servers average the gradients; use optimizer.no_sync()",
-                )
             for attribute, tensor in (*owner._parameters.items(), *owner._buffers.items()):
                 if tensor is None or attribute in owner._non_persistent_buffers_set:
                     continue

@@ -16,8 +16,7 @@ import torch
 import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import DiLoCo
-from paramserver.worker.errors import DeadlineExceeded, InvalidArgument, NotFound
-from paramserver.worker.tensors import Contributed
+from paramserver.worker.errors import InvalidArgument
 from tests.adapters.torch.kit import loss_of, net_of, values
 from tests.process.small import SMALL
 
@@ -163,7 +162,7 @@ def test_a_run_keeps_its_number_of_fragments(cluster: Cluster, begun: int, asked
 
 
 @pytest.mark.parametrize("late", ["carry", "drop"])
-def test_who_is_late_keeps_or_forgets_its_steps(cluster: Cluster, late: str) -> None:
+def test_who_is_late_keeps_or_forgets_its_steps(cluster: Cluster, late: str, caplog: pytest.LogCaptureFixture) -> None:
     """And nobody waits longer than the grace. The one that is late takes its steps to the next round, or none."""
     slow, quick = net_of(), net_of()
     options: dict[str, Any] = {
@@ -189,11 +188,14 @@ def test_who_is_late_keeps_or_forgets_its_steps(cluster: Cluster, late: str) -> 
         step_of = {name: value - before[name] for name, value in values(moved).items()}
         expected = {name: newest[name] + (step_of[name] if late == "carry" else 0) for name in newest}
         assert away(values(slow), expected) < 1e-6
+    words = "taken into the next one" if late == "carry" else "forgotten"
+    assert f"late-{late}: 1 local steps came too late for their round, and are {words}" in caplog.text
+    assert "smaller sync_every" in caplog.text
 
 
 def test_without_servers_steps_go_on_and_are_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """One more `sync_every` of them; then it waits until there is a majority again."""
-    monkeypatch.setattr("paramserver.worker.diloco.PATIENCE_S", 0.5)
+    monkeypatch.setattr("paramserver.worker.local_steps.run.PATIENCE_S", 0.5)
     net = net_of()
     inner = torch.optim.SGD(net.parameters(), lr=0.5)
     with Cluster(3, options=SMALL) as cluster:
@@ -254,97 +256,38 @@ def test_the_example_learns(cluster: Cluster) -> None:
     assert losses[-1] < 2.5 < losses[0]
 
 
-class Exchange:
-    """The future of a contribution, done when the test says so."""
-
-    answer: Contributed | None = None
-
-    def done(self) -> bool:
-        return self.answer is not None
-
-    def result(self, timeout: float) -> Contributed:
-        if self.answer is None:
-            raise DeadlineExceeded("not yet")
-        return self.answer
-
-
-class Rounds:
-    """In place of a client and its model."""
-
-    name, round = "m", 0
-
-    def __init__(self) -> None:
-        self.sent: list[tuple[int, Exchange]] = []
-        """Weights of contributions."""
-
-    def model(self, name: str, shapes: Any, *, initial: Any, **options: Any) -> Rounds:
-        self.initial = initial
-        return self
-
-    def describe(self, name: str) -> Any:
-        raise NotFound(f"no model {name!r}")
-
-    def join(self) -> Any:
-        return self.initial
-
-    def contribute(self, delta: Any, *, weight: int, timeout: float) -> Exchange:
-        self.sent.append((weight, Exchange()))
-        return self.sent[-1][1]
-
-    def close(self) -> None: ...
-
-
-def test_steps_count_from_the_end_of_an_exchange_that_took_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As they do for the others. Two workers that are out of step would stay so, and each round have one of them."""
-    rounds = Rounds()
-    monkeypatch.setattr("paramserver.worker.diloco.connect", lambda *_: rounds)
-    net = net_of()
-    inner = inner_of(net)
-    diloco = DiLoCo(net, inner, name="m", sync_every=H)
-    for step in range(H + 2):
-        local(net, inner, step)
-    assert [weight for weight, _ in rounds.sent] == [H]
-    rounds.sent[0][1].answer = Contributed(rounds.initial, 1, True, {0: H})
-    for step in range(H):
-        local(net, inner, step)
-    assert len(rounds.sent) == 1
-    local(net, inner, H)
-    assert [weight for weight, _ in rounds.sent] == [H, 3 + H], "three steps went on beside the exchange"
-    diloco.close()
-
-
-@pytest.mark.parametrize(("late", "words"), [("drop", "forgotten"), ("carry", "taken into the next one")])
-def test_a_worker_whose_steps_did_not_count_says_so(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, late: str, words: str
+def test_steps_count_from_the_end_of_an_exchange_that_took_long(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that is always slower than the others would otherwise train for nothing, and nobody would know."""
-    rounds = Rounds()
-    monkeypatch.setattr("paramserver.worker.diloco.connect", lambda *_: rounds)
+    """As they do for the others. Two workers that are out of step would stay so, and each round have one of them."""
+    monkeypatch.setattr("paramserver.worker.local_steps.run.PATIENCE_S", 0.01)
+    options: dict[str, Any] = {"name": "long", "servers": cluster.endpoints, "sync_every": H, "min_workers": 2}
     net = net_of()
     inner = inner_of(net)
-    diloco = DiLoCo(net, inner, name="m", sync_every=H, late=late)
-    for step in range(H):
-        local(net, inner, step)
-    rounds.sent[0][1].answer = Contributed(rounds.initial, 1, False, {1: H})
-    caplog.clear()
-    local(net, inner, H)
-    assert f"m: {H} local steps came too late for their round, and are {words}" in caplog.text
-    assert "smaller sync_every" in caplog.text
-    diloco.close()
+    with DiLoCo(net, inner, grace=0, **options) as diloco, paramserver.connect(cluster.endpoints) as client:
+        other = client.model("long")
+        zeros = {name: 0 * value for name, value in other.join().items()}
+        for step in range(H + 2):
+            local(net, inner, step)
+        other.contribute(zeros).result()
+        diloco.models[0]._pending.result()
+        for step in range(H):
+            local(net, inner, step)
+        assert (diloco.round, diloco.global_step) == (1, 2 * H - 1)
+        second = other.contribute(zeros)
+        local(net, inner, H)
+        assert sorted(second.result().members.values()) == [1, 3 + H], "three steps continued during the exchange"
 
 
-def test_some_of_the_local_weights_is_kept_without_a_delay_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    rounds = Rounds()
-    monkeypatch.setattr("paramserver.worker.diloco.connect", lambda *_: rounds)
+def test_some_of_the_local_weights_is_kept_without_a_delay_too(cluster: Cluster) -> None:
     net, plain = net_of(), net_of()
     inner, optimizer = inner_of(net), inner_of(plain)
     start = values(net)
-    diloco = DiLoCo(net, inner, name="m", sync_every=H, alpha=0.25)
-    weights: Any = {name: value.numpy() for name, value in start.items()}
-    monkeypatch.setattr(Exchange, "answer", Contributed(weights, 1, True, {0: H}))
-    for step in range(H):
-        local(net, inner, step)
-        local(plain, optimizer, step)
+    with DiLoCo(
+        net, inner, name="alpha", servers=cluster.endpoints, sync_every=H, alpha=0.25, outer=paramserver.sgd(0)
+    ):
+        for step in range(H):
+            local(net, inner, step)
+            local(plain, optimizer, step)
     assert away(values(net), {name: 0.75 * start[name] + 0.25 * one for name, one in values(plain).items()}) < 1e-6
     assert away(values(net), start) > 1e-5
-    diloco.close()

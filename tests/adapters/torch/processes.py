@@ -1,0 +1,88 @@
+"""Processes of `torch.distributed` on gloo that run the functions of a test module, so that PyTorch loads only once."""
+
+from __future__ import annotations
+
+import functools
+import multiprocessing
+import os
+import traceback
+from datetime import timedelta
+from importlib import import_module
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+from paramserver.worker import plain_data
+
+GROUPS = ((0, 1), (2, 3), (0, 1, 2))
+
+
+@functools.cache
+def groups():
+    size = dist.get_world_size()
+    return {ranks: dist.new_group(list(ranks)) for ranks in GROUPS if max(ranks) < size}
+
+
+def own_group(layout):
+    """The position of this process's group in the layout, and the group; None if the process is alone or unused."""
+    for index, ranks in enumerate(layout):
+        if dist.get_rank() in ranks:
+            return index, groups().get(tuple(ranks))
+    return None, None
+
+
+def _serve(rank, size, store, pipe):
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    dist.init_process_group("gloo", f"file://{store}", timedelta(seconds=100), size, rank)
+    groups()
+    while True:
+        module, name, arguments = plain_data.loads(pipe.recv_bytes())
+        try:
+            with torch.random.fork_rng():
+                outcome = {"result": getattr(import_module(module), name)(**arguments)}
+        except Exception as error:
+            outcome = {"error": f"{type(error).__name__}: {error}", "trace": traceback.format_exc()}
+        pipe.send_bytes(plain_data.dumps(outcome, name, 1 << 26))
+
+
+class Processes:
+    def __init__(self, size: int, directory: Path) -> None:
+        context = multiprocessing.get_context("spawn")
+        pipes = [context.Pipe() for _ in range(size)]
+        self._pipes = [ours for ours, _ in pipes]
+        self.children = [
+            context.Process(target=_serve, args=(rank, size, directory / "store", theirs), daemon=True)
+            for rank, (_, theirs) in enumerate(pipes)
+        ]
+        for child, (_, theirs) in zip(self.children, pipes, strict=True):
+            child.start()
+            theirs.close()
+
+    def start(self, function, **arguments) -> None:
+        for pipe in self._pipes:
+            pipe.send_bytes(plain_data.dumps([function.__module__, function.__name__, arguments], "call", 1 << 20))
+
+    def outcome(self, rank: int) -> dict:
+        return plain_data.loads(self._pipes[rank].recv_bytes())
+
+    def attempt(self, function, **arguments) -> list[dict]:
+        self.start(function, **arguments)
+        return [self.outcome(rank) for rank in range(len(self._pipes))]
+
+    def run(self, function, **arguments) -> list:
+        outcomes = self.attempt(function, **arguments)
+        assert not [one["trace"] for one in outcomes if "error" in one], next(filter(None, map(_trace, outcomes)))
+        return [one["result"] for one in outcomes]
+
+    def errors(self, function, **arguments) -> list[str]:
+        return [one.get("error", "") for one in self.attempt(function, **arguments)]
+
+    def close(self) -> None:
+        for child in self.children:
+            child.kill()
+            child.join()
+
+
+def _trace(outcome):
+    return outcome.get("trace")

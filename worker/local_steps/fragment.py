@@ -1,0 +1,174 @@
+"""One fragment of a run: the tensors that are exchanged together, as one model on the servers.
+
+Every process of a group has a `Fragment` and calls its methods in the same order. Only the first process has the model
+and the host copies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal
+
+import numpy as np
+
+from paramserver.wire.spec import NonFinite
+from paramserver.worker import errors
+from paramserver.worker.futures import Future
+from paramserver.worker.group import Group
+from paramserver.worker.local_steps.replica import Replica
+from paramserver.worker.model import Model
+from paramserver.worker.tensors import Array, Contributed, Tensors
+
+EXCHANGE_S_MAX = 86_400.0
+"""The longest that an exchange may take. After that the local step raises DeadlineExceeded."""
+
+Keep = Literal["unsent", "all"] | float
+"""What remains of the local changes when new weights are set: those since the contribution was sent, all of them, or
+this share of the distance between the local and the new weights."""
+
+
+class Fragment:
+    def __init__(
+        self,
+        group: Group,
+        replica: Replica,
+        model: Model | None,
+        parameters: Mapping[str, str],
+        buffers: Mapping[str, str],
+    ) -> None:
+        """`parameters` and `buffers` map the names on the servers to the replica's."""
+        self._group, self._replica, self._model = group, replica, model
+        self.parameters, self.buffers = parameters, buffers
+        self.round = 0
+        """The round of the weights that the local steps started from."""
+        self.steps = 0
+        """The local steps that no round has counted."""
+        self.sent_steps = 0
+        """Those of them that the exchange in flight contributes; 0 if none is in flight."""
+        self.age = 0
+        """The local steps since that exchange began."""
+        self.overdue = False
+        """Whether local steps have continued because it took too long."""
+        self._base: Mapping[str, Array] = {}
+        self._sent: dict[str, Array] = {}
+        self._future: Future[Contributed] | None = None
+        self._received: Tensors | None = None
+        self._rejected: errors.NonFinite | None = None
+
+    @property
+    def model(self) -> Model:
+        assert self._model is not None, "only the first process of a group has the model"
+        return self._model
+
+    # --- receiving
+
+    def fetch(self, timeout: float | None) -> None:
+        """Join if necessary, and receive the newest weights for `apply`."""
+
+        def pull() -> int:
+            model = self.model
+            self._received = model.join(timeout=timeout) if model.rank is None else model._pull_newest(timeout)
+            return self._received.version
+
+        self.round = self._group.decide(pull)
+
+    def apply(self, keep: Keep = 0.0) -> None:
+        """Set the replica to the weights that were received. Local steps start from them afterwards."""
+        received, self._received = self._received, None
+        for stored, name in self.parameters.items():
+            local = self._replica.read(name) if keep else None
+            values = None
+            if received is not None:
+                values = received[stored]
+                # The next contribution is relative to the rounded values, or it would contain the rounding error.
+                self._replica.round_to_dtype(name, values)
+                if local is not None:
+                    values = values - self._kept(stored, values, local, keep)
+            self._replica.write(name, values)
+        for stored, name in self.buffers.items():
+            self._replica.write(name, None if received is None else received[stored])
+        self._base, self._sent = received or {}, {}
+
+    def _kept(self, stored: str, new: Array, local: Array, keep: Keep) -> Array:
+        if keep == "all":
+            return self._base[stored] - local
+        if keep == "unsent":
+            return self._base[stored] - local - self._sent[stored]
+        return np.float32(keep) * (new - local)
+
+    # --- sending
+
+    def send(self, weight: int | None) -> None:
+        """Begin to contribute what the local steps have changed. Raises NormTooLarge."""
+        moved: dict[str, Array] = {}
+        for stored, name in self.parameters.items():
+            if (local := self._replica.read(name)) is not None:
+                with np.errstate(all="ignore"):
+                    moved[stored] = np.subtract(self._base[stored], local, out=local)
+        buffers = {stored: self._replica.read(name) for stored, name in self.buffers.items()}
+        self._group.decide(lambda: self._contribute(moved, buffers, self.steps if weight is None else weight))
+        self.sent_steps, self.age, self.overdue = self.steps, 0, False
+
+    def _contribute(self, moved: dict[str, Array], buffers: Mapping[str, Any], weight: int) -> None:
+        model, self._sent, self._rejected = self.model, moved, None
+        for stored, values in buffers.items():
+            if values.dtype.kind == "f":  # a mask keeps its infinities, but a statistic must not overflow
+                values[np.isinf(values) & np.isfinite(self._base[stored])] = np.nan
+            elif stored.endswith("num_batches_tracked"):
+                np.minimum(values, 1 << 24, out=values)
+        try:
+            self._future = model.contribute(moved, weight=weight, timeout=EXCHANGE_S_MAX, buffers=buffers)
+        except errors.NonFinite as error:
+            self._future, self._rejected = model._sit_out(EXCHANGE_S_MAX), error
+
+    def outcome(self, seconds: float) -> dict[str, Any]:
+        """Wait at most so long for the exchange in flight. If it is done, the result has `counted` and `excluded`, and
+        the weights are ready for `apply`. Otherwise it has `why`."""
+        found = self._group.decide(lambda: self._await(seconds))
+        if "why" not in found:
+            self.round, self.steps, self.sent_steps = found["round"], self.steps - self.sent_steps, 0
+        return found
+
+    def _await(self, seconds: float) -> dict[str, Any]:
+        future = self._future
+        assert future is not None
+        if not seconds and not future.done():
+            return {"why": ""}
+        try:
+            done = future.result(timeout=seconds or None)
+        except errors.DeadlineExceeded as error:
+            if future.done():
+                raise
+            return {"why": str(error)}
+        except (errors.InvalidArgument, errors.FailedPrecondition):
+            if self._rejected is None:
+                raise
+            self._received = self.model._pull_newest(None)  # an older server cannot list an excluded member
+            return {"round": self._received.version, "counted": False, "excluded": True}
+        self._received = done.weights
+        return {"round": done.round, "counted": done.counted, "excluded": done.excluded}
+
+    def raise_if_rejected(self) -> None:
+        """After an exclusion: raises NonFinite unless the model's policy is to skip such contributions."""
+
+        def check() -> None:
+            if self.model.spec.non_finite is not NonFinite.SKIP and (error := self._rejected) is not None:
+                raise errors.NonFinite(
+                    f"this worker was excluded from round {error.step} of {self.model.name!r}, because "
+                    f"{error.tensor!r} is not finite after its local steps",
+                    "call diloco.reset() to continue from the run's weights; non_finite=NonFinite.SKIP does that "
+                    "automatically",
+                    tensor=error.tensor,
+                    step=error.step,
+                )
+
+        self._group.decide(check)
+
+    def is_deserted(self) -> bool:
+        """Whether too few members are left for the round of the exchange in flight to begin."""
+
+        def look() -> bool:
+            found = self.model._admin.describe(self.model.name)
+            return sum(rank.held for rank in found.ranks) < found.spec.min_workers and not self.model._engine.in_flight
+
+        return self._group.decide(look)

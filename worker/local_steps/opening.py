@@ -1,0 +1,129 @@
+"""Decides which tensors each fragment of a run has, and opens the fragments' models.
+
+An existing run keeps its tensors and their names, including those of a run that an older release created. A new run
+gets the trained parameters and the buffers. Frozen parameters are not stored; their digest is, so that a worker with
+other frozen values is rejected.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from paramserver.wire.checksum import digest
+from paramserver.wire.listing import listed
+from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.wire.runs import FROZEN_PREFIX
+from paramserver.wire.spec import Mode, ModelSpec, TensorSpec
+from paramserver.worker.client import Client
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
+from paramserver.worker.local_steps.replica import Entry, Replica, Role
+from paramserver.worker.model import Model
+
+log = logging.getLogger("paramserver.diloco")
+
+_WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
+"""Parts of names that older releases stored as PyTorch's wrappers had added them."""
+
+
+def existing_fragments(client: Client, name: str) -> list[ModelSpec]:
+    """The models of the run that have their weights; none if there is no such run."""
+    with contextlib.suppress(NotFound):
+        return [one.spec for one in client.fragments(name) if one.open and one.spec.mode is Mode.ROUNDS]
+    return []
+
+
+def local_names(existing: Sequence[ModelSpec], entries: Mapping[str, Entry]) -> dict[str, str] | None:
+    """This worker's name for each tensor of the run; None if the run is not one of this network."""
+    stored = [tensor for spec in existing for tensor in spec.tensors]
+    names = {tensor.name: tensor.name for tensor in stored}
+    if not names.keys() <= entries.keys():
+        plain = {_plain(name): name for name in entries}
+        names = {name: plain.get(_plain(name), "") for name in names}
+    found = set(names.values())
+    trained = {name for name, entry in entries.items() if entry.role is Role.TRAINED}
+    if len(found) < len(names) or not trained <= found <= entries.keys():
+        return None
+    fits = all(entries[names[tensor.name]].shape == tensor.shape for tensor in stored)
+    return names if fits else None
+
+
+def _plain(name: str) -> str:
+    return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
+
+
+def new_fragments(entries: Mapping[str, Entry], count: int) -> list[list[TensorSpec]]:
+    """Consecutive parameters with about equally many elements per fragment; the last one also has the buffers."""
+    specs = {role: list[TensorSpec]() for role in Role}
+    for name, entry in entries.items():
+        specs[entry.role].append(TensorSpec(name, entry.shape, buffer=entry.role is Role.BUFFER, aliases=entry.aliases))
+    trained = specs[Role.TRAINED]
+    if len(trained) < count:
+        raise InvalidArgument(
+            f"fragments {count}", f"expected at most {len(trained)}, the tensors that require a gradient"
+        )
+    parts: list[list[TensorSpec]] = [[]]
+    left, size = sum(math.prod(tensor.shape) for tensor in trained), 0
+    for position, tensor in enumerate(trained):
+        parts[-1].append(tensor)
+        size += tensor.elements
+        missing = count - len(parts)
+        if missing and (size >= left / (missing + 1) or len(trained) - position - 1 == missing):
+            left, size = left - size, 0
+            parts.append([])
+    parts[-1] += specs[Role.BUFFER]
+    return parts
+
+
+def frozen_mark(replica: Replica, frozen: Sequence[str]) -> str:
+    """The alias under which a run records its frozen parameters; empty if it has none. All processes call this."""
+    parts = [part for name in sorted(frozen) for part in (_plain(name).encode(), replica.fingerprint(name))]
+    return f"{FROZEN_PREFIX}{digest(parts).hex()}" if frozen else ""
+
+
+def with_mark(tensors: Sequence[TensorSpec], mark: str) -> list[TensorSpec]:
+    first, *rest = tensors
+    return [replace(first, aliases=(*first.aliases, mark)) if mark else first, *rest]
+
+
+def check_frozen(run: str, first: ModelSpec, mark: str, frozen: Sequence[str]) -> None:
+    """Raises FailedPrecondition if the run was created with other frozen parameters."""
+    stored = next((alias for alias in first.tensors[0].aliases if alias.startswith(FROZEN_PREFIX)), "")
+    if stored and stored != mark:
+        raise FailedPrecondition(
+            f"the frozen parameters of this worker ({listed(frozen, ', ') or 'none'}) differ from those with which the "
+            f"run {run!r} was created",
+            "frozen parameters are not exchanged: load the same values, or set the same seed, on every worker",
+        )
+
+
+@contextlib.contextmanager
+def explaining_frozen(run: str, mark: str, frozen: Sequence[str]) -> Iterator[None]:
+    """Report it as `check_frozen` does if another worker has just created the run with other frozen parameters."""
+    try:
+        yield
+    except SpecMismatch as mismatch:
+        found, asked = mismatch.found, mismatch.asked
+        if found and asked and [one.name for one in found.tensors] == [one.name for one in asked.tensors]:
+            check_frozen(run, found, mark, frozen)
+        raise
+
+
+def open_model(
+    client: Client, name: str, tensors: Sequence[TensorSpec], outer: OptimizerSpec, initial: Any, **options: Any
+) -> Model:
+    """Open or create one fragment. On servers of an older release it is created without buffers and aliases."""
+    if any(tensor.buffer or tensor.aliases for tensor in tensors):
+        try:
+            return client.model(name, tensors, optimizer=outer, param_groups=(outer,), initial=initial, **options)
+        except (FailedPrecondition, InvalidArgument) as error:
+            if initial is None or "older version" not in str(error):
+                raise
+            log.warning("%s cannot store buffers, tied names or the digest of frozen parameters: %s", name, error.cause)
+        tensors = [TensorSpec(tensor.name, tensor.shape) for tensor in tensors if not tensor.buffer]
+        initial = {tensor.name: initial[tensor.name] for tensor in tensors}
+    return client.model(name, tensors, optimizer=outer, initial=initial, **options)

@@ -1,0 +1,300 @@
+"""The schedule of one worker in a DiLoCo run (E11 one-schedule).
+
+Exchange number `round * fragments + index` is due at a fixed global step. A worker takes its global step from the
+rounds that the servers report, when it joins and whenever it was late. All workers therefore exchange the same fragment
+next, whenever they started.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from paramserver.wire.listing import listed
+from paramserver.wire.runs import fragment_name
+from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.worker.arguments import given_fields
+from paramserver.worker.client import Client, connect
+from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.group import Group
+from paramserver.worker.local_steps import opening
+from paramserver.worker.local_steps.fragment import Fragment
+from paramserver.worker.local_steps.replica import Replica, Role
+from paramserver.worker.local_steps.settings import Settings
+from paramserver.worker.model import Model
+from paramserver.worker.spec import rounds
+
+PATIENCE_S = 5.0
+"""How long local steps wait for an exchange in addition to the grace period, before they continue alongside it."""
+WAIT_S_MAX = 20.0
+"""The longest single wait. The other processes of a group wait in a collective call, which can time out."""
+
+log = logging.getLogger("paramserver.diloco")
+
+
+class CountsProcesses(Exception):
+    """An older release created the run from DDP modules, and its `min_workers` counts their processes."""
+
+
+class Run:
+    def __init__(
+        self,
+        settings: Settings,
+        servers: str | Sequence[str] | Client | None,
+        replica: Replica,
+        group: Group,
+        *,
+        before_exchange: Callable[[], None],
+        after_reset: Callable[[], None],
+        may_count_processes: bool = False,
+    ) -> None:
+        """Open the run, join it, and set the replica to its weights.
+
+        Args:
+            before_exchange: Raises if the replica can no longer be exchanged.
+            after_reset: Discards the state of the inner optimizer.
+            may_count_processes: Whether to raise `CountsProcesses` for such a run.
+        """
+        self._settings, self._replica, self._group = settings, replica, group
+        self._before_exchange, self._after_reset = before_exchange, after_reset
+        self._fragments: list[Fragment] = []
+        self._until: int | None = None
+        self.models: list[Model] = []
+        """Empty except in the group's first process."""
+        self.global_step = 0
+        with contextlib.ExitStack() as self._closing:
+            group.decide(lambda: self._connect(servers))
+            self._open(may_count_processes)
+            self._catch_up(self._fragments)
+            self._closing = self._closing.pop_all()
+
+    # --- opening
+
+    def _connect(self, servers: str | Sequence[str] | Client | None) -> None:
+        if not isinstance(servers, Client):
+            servers = self._closing.enter_context(connect(servers, **given_fields(timeout=self._settings.timeout)))
+        self._client = servers
+        self._existing: list[ModelSpec] = opening.existing_fragments(servers, self._settings.name)
+
+    def _open(self, may_count_processes: bool) -> None:
+        settings, group, entries = self._settings, self._group, self._replica.entries
+        known = group.decide(self._match)
+        if known and may_count_processes and settings.min_workers > 1 and any(map(str.__ne__, known, known.values())):
+            raise CountsProcesses
+        new = [] if known else opening.new_fragments(entries, settings.fragments)
+        names = known or {tensor.name: tensor.name for tensors in new for tensor in tensors}
+        exchanged = set(names.values())
+        frozen = [name for name, entry in entries.items() if entry.role is Role.FROZEN and name not in exchanged]
+        mark = opening.frozen_mark(self._replica, frozen)
+        for index in range(settings.fragments):
+            initial = {tensor.name: self._replica.read(tensor.name) for tensor in new[index]} if new else None
+            tensors = opening.with_mark(new[index], "" if index else mark) if new else None
+            roles = group.decide(lambda: self._open_model(index, tensors, initial, mark, frozen))  # noqa: B023
+            parameters, buffers = ({stored: names[stored] for stored in role} for role in roles)
+            model = self.models[index] if group.leads else None
+            self._fragments.append(Fragment(group, self._replica, model, parameters, buffers))
+        local = [name for name, entry in entries.items() if entry.role is Role.BUFFER and name not in self.exchanged]
+        if local and group.leads:
+            message = "the run %r was created without the buffers %s, so they stay local and are not saved with it"
+            log.warning(message, settings.name, listed(local, ", "))
+
+    def _match(self) -> dict[str, str] | None:
+        """The replica's names for the tensors of the run, if it exists."""
+        settings, there = self._settings, len(self._existing)
+        names = opening.local_names(self._existing, self._replica.entries) if there else None
+        if names and there != settings.fragments:
+            raise InvalidArgument(
+                f"fragments {settings.fragments}: the run {settings.name!r} has {there}",
+                f"pass fragments={there} to continue it, or another name to begin a new one",
+            )
+        return names
+
+    def _open_model(
+        self, index: int, new: Sequence[TensorSpec] | None, initial: Any, mark: str, frozen: Sequence[str]
+    ) -> list[list[str]]:
+        """Returns the names of the model's parameters and of its buffers."""
+        settings = self._settings
+        name = settings.name if settings.fragments == 1 else fragment_name(settings.name, index)
+        if not index and new is None:
+            opening.check_frozen(settings.name, self._existing[0], mark, frozen)
+        with opening.explaining_frozen(settings.name, mark, frozen):
+            model = opening.open_model(
+                self._client,
+                name,
+                self._existing[index].tensors if new is None else new,
+                settings.outer,
+                initial and {key: values.astype(np.float32, copy=False) for key, values in initial.items()},
+                mode=rounds(min_workers=settings.min_workers, grace=settings.grace),
+                codec=settings.codec,
+                timeout=settings.timeout,
+                **settings.options,
+            )
+        self.models.append(self._closing.enter_context(model))
+        return [[one.name for one in model.spec.tensors if one.buffer is buffer] for buffer in (False, True)]
+
+    @property
+    def exchanged(self) -> set[str]:
+        """The replica's names of all tensors that the run has."""
+        return {name for one in self._fragments for name in (*one.parameters.values(), *one.buffers.values())}
+
+    # --- the schedule
+
+    @property
+    def round(self) -> int:
+        return min(fragment.round for fragment in self._fragments)
+
+    def stop_at(self, rounds: int) -> None:
+        """Contribute to no round from this one on, because no other worker would take part in it."""
+        self._until = rounds
+        if self.round >= rounds and self._group.leads:
+            log.warning(
+                "nothing to train: run %r is at round %d of %d already. To continue, ask for more rounds; to start "
+                "over, use another name",
+                self._settings.name,
+                self.round,
+                rounds,
+            )
+
+    def steps(self, rounds: int) -> Iterator[int]:
+        self.stop_at(rounds)
+
+        def counting() -> Iterator[int]:
+            try:
+                yield from itertools.takewhile(lambda _: self.round < rounds, itertools.count())
+            finally:
+                self._until = None  # the script may continue to train after this loop
+
+        return counting()
+
+    def _turn(self, fragment: Fragment) -> int:
+        return fragment.round * len(self._fragments) + self._fragments.index(fragment)
+
+    def _due(self, fragment: Fragment) -> int:
+        """The global step of the exchange that is in flight, or else of the next one."""
+        return self._settings.slot(self._turn(fragment))
+
+    @property
+    def acts_next(self) -> bool:
+        """Whether the next `stepped` may read or write the replica."""
+        return any(one.sent_steps or self.global_step + 1 >= self._due(one) for one in self._fragments)
+
+    def stepped(self) -> None:
+        """Count a local step, and make the exchanges that are due."""
+        settings = self._settings
+        self.global_step += 1
+        for fragment in self._fragments:
+            fragment.steps += 1
+            fragment.age += 1
+        for fragment in self._fragments:
+            if fragment.sent_steps:
+                if fragment.age >= settings.sync_every:  # one exchange may be overdue, but not two
+                    self._wait(fragment, realign=False)
+                elif fragment.overdue:
+                    self._finish(fragment, 0.0)
+                elif fragment.age >= settings.delay:
+                    self._be_patient(fragment)
+            wanted = self._until is None or fragment.round < self._until
+            if wanted and fragment.steps and not fragment.sent_steps and self.global_step >= self._due(fragment):
+                self._before_exchange()
+                fragment.send(settings.weight)
+                if not settings.delay:
+                    self._be_patient(fragment)
+
+    def _be_patient(self, fragment: Fragment, *, realign: bool = True) -> None:
+        """Wait for the exchange, but for no longer than a round may usually take."""
+        left_s, why = self._settings.grace + PATIENCE_S, None
+        while left_s > 0:
+            if (why := self._finish(fragment, min(left_s, WAIT_S_MAX), realign=realign)) is None:
+                return
+            left_s -= WAIT_S_MAX
+        fragment.overdue = True
+        if self._group.leads:
+            one = f" (this group of {self._group.size} processes counts as one worker)" * (self._group.size > 1)
+            log.warning("%s: the exchange is taking long%s: %s", fragment.model.name, one, why)
+
+    def _wait(self, fragment: Fragment, *, realign: bool = True) -> None:
+        while fragment.sent_steps:
+            self._be_patient(fragment, realign=realign)
+
+    def _finish(self, fragment: Fragment, seconds: float, *, realign: bool = True) -> str | None:
+        """Apply the result of the exchange. Returns what it waits for if there is none within that time."""
+        settings, sent_steps, due = self._settings, fragment.sent_steps, self._due(fragment)
+        found = fragment.outcome(seconds)
+        if "why" in found:
+            return str(found["why"])
+        if found["excluded"]:
+            self._excluded(fragment)
+        elif found["counted"]:
+            fragment.apply("unsent" if fragment.overdue else settings.alpha)
+            if fragment.overdue and realign:
+                self.global_step = due  # the other workers also count from the end of this round
+        else:
+            self._late(fragment, sent_steps)
+        return None
+
+    def _late(self, fragment: Fragment, sent_steps: int) -> None:
+        carry = self._settings.late == "carry"
+        if self._group.leads:
+            log.warning(
+                "%s: %d local steps came too late for their round, and are %s. If this continues, this worker is "
+                "slower than the others: give it a smaller sync_every",
+                fragment.model.name,
+                sent_steps,
+                "taken into the next one" if carry else "forgotten",
+            )
+        fragment.steps += sent_steps * carry
+        fragment.apply("all" if carry else "unsent")
+        others = [one for one in self._fragments if one is not fragment and not one.sent_steps]
+        self._catch_up(others, keep=lambda missed: carry or not missed)
+
+    def _catch_up(self, fragments: Sequence[Fragment], keep: Callable[[bool], bool] = lambda _: False) -> None:
+        """Continue from the newest weights of these fragments, and from the run's place in the schedule.
+
+        `keep` is told whether a fragment has missed a round, and returns whether its local steps remain.
+        """
+        for fragment in fragments:
+            before = fragment.round
+            fragment.fetch(self._settings.timeout)
+            kept = keep(fragment.round != before)
+            fragment.apply("all" if kept else 0.0)
+            fragment.steps *= kept
+        next_turn = min(self._turn(one) + bool(one.sent_steps) for one in self._fragments)
+        self.global_step = self._settings.slot(next_turn - 1)
+
+    # --- values that are not finite
+
+    def _excluded(self, fragment: Fragment) -> None:
+        fragment.apply()
+        fragment.raise_if_rejected()
+        self.reset()
+        if self._group.leads:
+            log.warning("%s: this worker continues from the run's weights", self._settings.name)
+
+    def reset(self) -> None:
+        """Discard the local steps and the state of the inner optimizer."""
+        for fragment in self._fragments:
+            while fragment.sent_steps:
+                fragment.outcome(WAIT_S_MAX)
+        self._catch_up(self._fragments)
+        self._after_reset()
+
+    # --- the end
+
+    def drain(self) -> None:
+        """Finish the exchanges in flight, except those whose round lacks the members that it needs."""
+        for fragment in self._fragments:
+            while fragment.sent_steps:
+                if fragment.overdue and fragment.is_deserted():
+                    if self._group.leads:
+                        message = "%s: the other workers have left, so the last %d local steps are in no round"
+                        log.warning(message, fragment.model.name, fragment.sent_steps)
+                    break
+                self._be_patient(fragment)
+
+    def close(self) -> None:
+        self._closing.close()

@@ -1,0 +1,46 @@
+"""Publishing from a process group of PyTorch: all processes make the calls, and only the first one has the lease."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.group import Group
+
+
+def group_for(process_group: Any) -> Group:
+    """Raises InvalidArgument."""
+    if process_group is None:
+        return Group()
+    from paramserver.worker.pytorch.process_group import group_of
+
+    return group_of({}, (), process_group)
+
+
+def gathered(weights: Mapping[str, Any], group: Group) -> Mapping[str, Any]:
+    """In the first process, the weights with each DTensor complete in host memory. Raises InvalidArgument."""
+    if "torch.distributed.tensor" not in sys.modules or not isinstance(weights, Mapping):
+        return weights
+    from paramserver.worker.pytorch.process_group import TorchGroup, check_supported, is_sharded
+
+    # Looking at the values of another kind of mapping could read them from a file.
+    sharded = {name: one for name, one in weights.items() if is_sharded(one)} if isinstance(weights, dict) else {}
+    processes = group if isinstance(group, TorchGroup) else TorchGroup(None)
+
+    def check() -> list[str]:
+        for name, tensor in sharded.items():
+            check_supported(name, tensor)
+            ranks = tensor.device_mesh.mesh.flatten().tolist()
+            if len(ranks) > 1 and not set(ranks) <= set(processes.ranks):
+                raise InvalidArgument(
+                    f"tensor {name!r}: a DTensor is distributed over the processes {ranks}",
+                    "create the Publisher in all of them with process_group=, and call publish() in all",
+                )
+        return list(sharded)
+
+    first, *others = group.collect(check)
+    if any(other != first for other in others):
+        raise InvalidArgument("the processes of the group publish different tensors", "pass the same state dict in all")
+    return {**weights, **{name: processes.gather(one) for name, one in sharded.items()}} if sharded else weights

@@ -1,0 +1,62 @@
+"""Detects changes to the gradients of a DDP or FSDP2 module, which are final only when the backward pass has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.gradients import CHANGED
+from paramserver.worker.pytorch.process_group import local_part
+
+
+class FinalGradients:
+    def __init__(
+        self, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool, accumulated: Callable[[], None]
+    ) -> None:
+        """`watch`: whether to reject changes. `accumulated` is called for every gradient."""
+        self._parameters, self._watch, self._accumulated = parameters, watch, accumulated
+        self._seen: dict[str, tuple[int, Fingerprint]] = {}
+        self._backward = -1
+        self._hooks: dict[str, Any] = {}
+        self.discard()
+
+    def _hook(self, _: torch.Tensor) -> None:
+        self._accumulated()
+        backward = torch._C._current_graph_task_id()
+        if self._watch and backward not in (-1, self._backward):
+            self._backward = backward
+            queue = torch.autograd.Variable._execution_engine.queue_callback
+            queue(lambda: queue(self._remember))  # queued from a callback, it runs after those of DDP and FSDP2
+
+    def _remember(self) -> None:
+        gradients = {name: one.grad for name, one in self._parameters.items() if one.grad is not None}
+        self._seen = {name: (one._version, fingerprint(local_part(one).to_dense())) for name, one in gradients.items()}
+
+    def check_unchanged(self, *, unscaled: bool) -> None:
+        """As `Gradients.check_unchanged`."""
+        for name, (version, known) in self._seen.items():
+            gradient = self._parameters[name].grad
+            if gradient is None:
+                continue
+            if gradient._version != version or not (
+                unscaled or same(known, fingerprint(local_part(gradient).to_dense()))
+            ):
+                raise FailedPrecondition(
+                    f"tensor {name!r}: its gradient was changed between backward() and step(), for example by "
+                    "clip_grad_norm_(), before it was averaged with the other groups; nothing was applied",
+                    CHANGED,
+                )
+
+    def discard(self) -> None:
+        self._seen = {}
+        for name, parameter in self._parameters.items():
+            if parameter.requires_grad and name not in self._hooks:
+                self._hooks[name] = parameter.register_post_accumulate_grad_hook(self._hook)
+
+    def close(self) -> None:
+        for hook in self._hooks.values():
+            hook.remove()

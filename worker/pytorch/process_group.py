@@ -1,0 +1,190 @@
+"""A process group of `torch.distributed` as one worker: finds it, and moves complete tensors to and from its first
+process. A device never holds more than its shards and one complete tensor."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import Any, TypeAlias
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from paramserver.worker.device.arrays import check_plain
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.group import Group
+
+ProcessGroup: TypeAlias = "dist.ProcessGroup"
+
+MEETING_S = 120.0
+"""How long a process waits for the others to create the same object, unless the caller passes a timeout."""
+
+_GAVE_UP = b"-"
+_meetings: Counter[str] = Counter()
+
+
+def is_sharded(tensor: Any) -> bool:
+    return any(kind.__name__ == "DTensor" for kind in type(tensor).__mro__)
+
+
+def is_distributed(module: Any) -> bool:
+    """Whether it is a module that DDP or FSDP distributes."""
+    if not isinstance(module, torch.nn.Module):
+        return False
+    classes = {kind.__name__ for one in module.modules() for kind in type(one).__mro__}
+    wrapped = not classes.isdisjoint(("DistributedDataParallel", "FSDPModule", "FullyShardedDataParallel"))
+    return wrapped or any(map(is_sharded, module.parameters()))
+
+
+def local_part(tensor: torch.Tensor) -> torch.Tensor:
+    """The values that this process holds, sharing their memory."""
+    return tensor._local_tensor if is_sharded(tensor) else tensor
+
+
+def check_supported(name: str, tensor: torch.Tensor) -> None:
+    """Raises InvalidArgument for a tensor that is neither plain nor a DTensor that can be gathered and scattered."""
+    if not is_sharded(tensor):
+        check_plain(name, tensor)
+        return
+    for placement in tensor.placements:
+        if type(placement).__name__ not in ("Shard", "Replicate"):
+            raise InvalidArgument(
+                f"tensor {name!r} has the DTensor placement {placement!r}, which is not supported",
+                "expected Shard and Replicate only, as fully_shard creates them",
+            )
+    check_plain(name, local_part(tensor))
+
+
+def reshard(module: torch.nn.Module) -> None:
+    """After a forward pass without a backward pass, FSDP2 shows complete parameters in place of the shards."""
+    for one in module.modules():
+        if any(kind.__name__ == "FSDPModule" for kind in type(one).__mro__):
+            one.reshard()
+
+
+def wrappers_around(parameters: Iterable[torch.Tensor]) -> list[DistributedDataParallel]:
+    """The DDP modules that train these parameters. A script may pass the module inside the wrapper, which has no
+    reference to it, so this searches the objects of the process."""
+    if not (dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1):
+        return []
+    wanted = set(map(id, parameters))
+    found = (one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel))
+    return [one for one in found if "reducer" in vars(one) and not wanted.isdisjoint(map(id, one.parameters()))]
+
+
+def group_of(
+    tensors: Mapping[str, torch.Tensor], wrappers: Iterable[DistributedDataParallel], given: ProcessGroup | None
+) -> TorchGroup:
+    """The group that was given, or else that of the DDP wrappers and DTensors. Raises InvalidArgument."""
+    meshes = {tensor.device_mesh for tensor in tensors.values() if is_sharded(tensor)}
+    used = [one.process_group for one in wrappers] + [mesh.get_group() for mesh in meshes if mesh.ndim == 1]
+    needed = {rank for group in used for rank in dist.get_process_group_ranks(group)}
+    needed |= {rank for mesh in meshes for rank in mesh.mesh.flatten().tolist()}
+    if given is None and needed:
+        fitting = (one for one in (*used, dist.group.WORLD) if set(dist.get_process_group_ranks(one)) == needed)
+        if (given := next(fitting, None)) is None:
+            raise InvalidArgument(
+                f"the module is distributed over the processes {sorted(needed)}, but no group of it has them all",
+                "pass process_group=torch.distributed.new_group(...) with these processes",
+            )
+    if given is not None:
+        if not isinstance(given, dist.ProcessGroup):
+            raise InvalidArgument(f"process_group {given!r}", "expected a ProcessGroup that contains this process")
+        if outside := sorted(needed - set(dist.get_process_group_ranks(given))):
+            raise InvalidArgument(
+                f"the module is also distributed over the processes {outside}, which are not in process_group",
+                "pass a group with all processes that share the module, or omit the argument",
+            )
+    return TorchGroup(given)
+
+
+class TorchGroup(Group):
+    """`group` None is a single process."""
+
+    def __init__(self, group: ProcessGroup | None) -> None:
+        self._group = group
+        self.ranks = [0] if group is None else dist.get_process_group_ranks(group)
+        """The ranks of its processes in the default group."""
+        self.size, self.index = len(self.ranks), 0 if group is None else group.rank()
+        kinds = {"cpu"} if group is None else {device.type for device in group._device_types}
+        self._device = torch.device("cpu" if "cpu" in kinds else min(kinds))
+
+    def gather(self, tensor: torch.Tensor) -> torch.Tensor | None:
+        """The complete tensor in host memory in the first process; None in the others. It may share memory."""
+        whole = tensor.detach().full_tensor() if is_sharded(tensor) else tensor.detach()
+        return whole.cpu() if self.leads else None
+
+    @torch.no_grad()
+    def scatter(self, tensor: torch.Tensor, values: torch.Tensor | None) -> None:
+        """Set the tensor, in place, to the complete values that the first process passes."""
+        if self.size > 1:
+            whole = torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
+            if values is not None:
+                whole.copy_(values)
+            dist.broadcast(whole.view(-1).view(torch.uint8), self.ranks[0], self._group)
+            values = whole
+        if is_sharded(tensor):
+            mesh = tensor.device_mesh
+            for placement, parts, part in zip(tensor.placements, mesh.shape, mesh.get_coordinate(), strict=True):
+                if placement.is_shard():
+                    values = _chunk(values, placement.dim, parts, part)
+        # `data`: a backward pass that is still to come may have saved a buffer.
+        target = local_part(tensor)
+        (target if isinstance(tensor, torch.nn.Parameter) else target.data).copy_(values)
+
+    def average(self, tensor: torch.Tensor | None) -> None:
+        """Replace a plain tensor with its mean over the processes."""
+        if tensor is not None:
+            dist.all_reduce(tensor.div_(self.size), group=self._group)
+
+    def _broadcast(self, data: bytes) -> bytes:
+        size = torch.tensor([len(data)], device=self._device)
+        dist.broadcast(size, self.ranks[0], self._group)
+        payload = self._padded(data, int(size))
+        dist.broadcast(payload, self.ranks[0], self._group)
+        return bytes(payload.cpu().numpy())
+
+    def _all_gather(self, data: bytes) -> list[bytes]:
+        sizes = [int(one) for one in self._from_all(torch.tensor([len(data)], device=self._device))]
+        payloads = self._from_all(self._padded(data, max(sizes)))
+        return [bytes(payload[:size].cpu().numpy()) for payload, size in zip(payloads, sizes, strict=True)]
+
+    def _from_all(self, own: torch.Tensor) -> list[torch.Tensor]:
+        found = [torch.empty_like(own) for _ in range(self.size)]
+        dist.all_gather(found, own, self._group)
+        return found
+
+    def _padded(self, data: bytes, size: int) -> torch.Tensor:
+        return torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(self._device)
+
+    def _meet(self, what: str, data: bytes, timeout: float | None) -> list[bytes]:
+        """Uses the group's store: a collective call would be matched with one of a process that is training already."""
+        store = dist.distributed_c10d._get_process_group_store(self._group)
+        place = f"paramserver/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}/{self.ranks}/{what}"
+        _meetings[place] += 1
+        keys = [f"{place}/{_meetings[place]}/{index}" for index in range(self.size)]
+        store.set(keys[self.index], data)
+        seconds = MEETING_S if timeout is None else timeout
+        with contextlib.suppress(RuntimeError):  # the time is over
+            store.wait(keys, timedelta(seconds=seconds))
+        found = [store.get(key) if store.check([key]) else _GAVE_UP for key in keys]
+        if missing := [index for index, one in enumerate(found) if one == _GAVE_UP]:
+            store.set(keys[self.index], _GAVE_UP)  # so that a process that comes later fails too
+            raise FailedPrecondition(
+                f"the processes {missing} of the process group did not create {what} within {seconds:g} s of this one",
+                "a DDP or FSDP2 group is one worker: create it in every process, not only in rank 0",
+            )
+        return found
+
+
+def _chunk(values: torch.Tensor, dim: int, parts: int, part: int) -> torch.Tensor:
+    """As `torch.chunk`, but the parts beyond the last chunk are empty."""
+    length = values.shape[dim]
+    size = -(-length // parts)
+    start = min(part * size, length)
+    return values.narrow(dim, start, min(size, length - start))
