@@ -89,6 +89,7 @@ nav:
           - guide/pytorch.md
           - guide/transformers.md
           - guide/lightning.md
+          - guide/keras.md
           - guide/jax.md
           - guide/cupy.md
           - guide/client.md
