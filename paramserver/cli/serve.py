@@ -55,9 +55,9 @@ FLAGS = (
     ),
     Flag(
         "--data",
-        "serve a network that `paramserver worker` trains on this data: digits or a directory",
+        "serve a network that `paramserver worker` trains on this data: digits, a file or a directory",
         flags.path,
-        metavar="digits|DIR",
+        metavar="digits|PATH",
     ),
     Flag("--classes", "number of classes, with --data", flags.integer(2, 256), 10, "N"),
     Flag("--listen", "address to bind for HTTP", flags.endpoint, "127.0.0.1:8000", "HOST:PORT"),

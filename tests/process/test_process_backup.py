@@ -125,7 +125,7 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
             assert model.step == saved
             assert [step(model) for _ in range(LATER)] == trained[saved : saved + LATER]
         assert Admin([new.addresses[1]]).tokens() == tokens
-        with patch.dict(os.environ, {ACCESS_TOKEN: ""}), pytest.raises(Refused, match="the caller shows no token"):
+        with patch.dict(os.environ, {ACCESS_TOKEN: ""}), pytest.raises(Refused, match="no access token was sent"):
             Admin([new.addresses[1]]).tokens()
 
 

@@ -162,7 +162,7 @@ def test_a_reader_pulls_and_a_worker_trains_the_models_it_names(cluster: Cluster
     with paramserver.connect(cluster.endpoints, tls=worker) as client:
         model = client.model("run1_a", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
         assert model.push_pull(ONES).result()["w"][0] == -1
-        with pytest.raises(paramserver.errors.FailedPrecondition, match=r"is for models called run1\*, and not for"):
+        with pytest.raises(paramserver.errors.FailedPrecondition, match=r"models that match run1\*, so it cannot"):
             client.model("run2", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
         with paramserver.Publisher(client, "run1_published") as publisher:
             publisher.publish(ONES, version=1)
@@ -174,7 +174,7 @@ def test_a_reader_pulls_and_a_worker_trains_the_models_it_names(cluster: Cluster
         with pytest.raises(paramserver.errors.FailedPrecondition, match=r"\(reader\) may not call"):
             client.model("run1_b", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "reader", models="run2*")) as client:
-        with pytest.raises(paramserver.errors.FailedPrecondition, match=r"is for models called run2\*"):
+        with pytest.raises(paramserver.errors.FailedPrecondition, match=r"models that match run2\*"):
             client.model("run1_a").pull()
 
 
@@ -201,7 +201,7 @@ def test_a_token_for_a_name_covers_its_internal_models_and_no_others(
             lambda: client.model("llama-3.2", ZEROS, **plain),
             lambda: client.describe("llama-3.final"),
         ):
-            with pytest.raises(paramserver.errors.FailedPrecondition, match="is for models called llama-3, and not"):
+            with pytest.raises(paramserver.errors.FailedPrecondition, match="models that match llama-3, so it"):
                 call()
 
 

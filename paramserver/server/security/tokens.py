@@ -59,7 +59,7 @@ def check_model(name: str, mode: Mode | None) -> None:
     caller = CALLER.get()
     if caller is not None and caller.models and not covers(caller.models, name, mode):
         raise forbidden(
-            f"{caller.name} is for models called {caller.models}, and not for {name!r}",
+            f"{caller.name} is limited to models that match {caller.models}, so it cannot access {name!r}",
             "use a token whose --model pattern matches this name",
         )
 
@@ -185,7 +185,7 @@ class Tokens:
         if kind != "pst" or found is NOBODY or not same:
             if found is not NOBODY:
                 self._guesses.add(host, token)
-            problem = "the access token is unknown or was revoked" if written else "the caller shows no token"
+            problem = "the access token is unknown or was revoked" if written else "no access token was sent"
             raise Refusal(Reason.UNTRUSTED, problem, hint=f"set PARAMSERVER_ACCESS_TOKEN; {_CREATE}")
         self._check_current(found)
         name = f"token {token} ({found.role.name.lower()})"

@@ -204,6 +204,6 @@ def test_wrong_flags_ask_nobody(
 
 
 def test_who_lacks_a_token_is_not_asked_whether_the_servers_run() -> None:
-    shown = groups.unanswered([Unreachable("a:1", "UNAUTHENTICATED: the caller shows no token")])
+    shown = groups.unanswered([Unreachable("a:1", "UNAUTHENTICATED: no access token was sent")])
     assert "PARAMSERVER_ACCESS_TOKEN" in shown.hint
     assert "that the servers are running" in groups.unanswered([Unreachable("a:1", "connection refused")]).hint

@@ -46,7 +46,7 @@ def test_where_no_server_answers_nothing_is_said_of_groups(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """They may well be served, such as for those who show a token."""
-    answers = [Unreachable("a:1", "UNAUTHENTICATED: the caller shows no token")]
+    answers = [Unreachable("a:1", "UNAUTHENTICATED: no access token was sent")]
     monkeypatch.setattr(health, "look", lambda *_: (answers, {0: 0}))
     assert entry.dispatch(["health", "--servers", "a:1"]) == codes.UNREACHABLE
-    assert capsys.readouterr().out == "no answer from a:1: UNAUTHENTICATED: the caller shows no token\n"
+    assert capsys.readouterr().out == "no answer from a:1: UNAUTHENTICATED: no access token was sent\n"
