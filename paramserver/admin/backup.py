@@ -38,6 +38,7 @@ from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.checksum import block_digest
 from paramserver.wire.layout import FLOAT, Layout
 from paramserver.wire.listing import listed
+from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.spec import Mode, NonFinite
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
@@ -313,8 +314,10 @@ def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
         version, weights = checkpoint.step, checkpoint.weights
         if unfinished is not None and block in updated:
             version, weights = version + 1, unfinished.weights
-        arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *checkpoint.slots)]
-        right = block_digest(version, arrays, checkpoint.scalars[block].tolist()).hex()
+        slots = () if layout.holds_buffers(block) else checkpoint.slots
+        arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *slots)]
+        scalars = checkpoint.scalars[block, : len(first_scalars(layout, block))]  # the file pads shorter rows
+        right = block_digest(version, arrays, scalars.tolist()).hex()
         for node, state in replicas.items():
             if state.version != version:
                 found.trained |= state.version > version

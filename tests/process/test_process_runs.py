@@ -76,6 +76,22 @@ def test_buffers_and_exclusions_survive_a_killed_leader_and_replay_bit_identical
     assert any("member 1 is excluded from round 2" in server.output() for server in cluster.servers.values())
 
 
+def test_a_backup_keeps_buffers_and_exclusions(tmp_path):
+    zeros = {"w": np.zeros(2, np.float32), "mean": np.zeros(2, np.float32)}
+    options = {"optimizer": OUTER, "mode": paramserver.rounds(), "non_finite": paramserver.NonFinite.SKIP}
+    with Cluster(1) as old, paramserver.connect(old.endpoints, timeout=100) as client:
+        model = client.model("kept", zeros, buffers=["mean"], initial=zeros, **options)
+        model.join()
+        for value in (np.nan, 1):
+            done = model.contribute({"w": np.float32([value, 1])}, buffers={"mean": np.float32([3, 4])}).result()
+        assert old.command("backup", "create", str(tmp_path / "backup")).returncode == 0
+    with Cluster(1) as new, paramserver.connect(new.endpoints, timeout=100) as client:
+        restored = new.command("backup", "restore", str(tmp_path / "backup"))
+        assert restored.returncode == 0, restored.stderr
+        assert client.model("kept").pull().digest() == done.weights.digest()
+        assert [one.members[0].weight for one in client.rounds("kept")] == [0, 1]
+
+
 def test_integers_that_float32_cannot_hold_are_rejected(client):
     zeros = {"w": np.zeros(2, np.float32), "count": np.zeros((), np.float32)}
     model = client.model("large", zeros, optimizer=OUTER, mode=paramserver.rounds(), buffers=["count"], initial=zeros)
