@@ -46,7 +46,7 @@ class DiLoCo:
 
     Example:
         ```python
-        inner = torch.optim.AdamW(net.parameters(), lr=4e-4)
+        inner = torch.optim.Adam(net.parameters(), lr=4e-4)
         with paramserver.torch.DiLoCo(net, inner, name="run1", sync_every=500) as diloco:
             for _ in diloco.steps(rounds=20):
                 loss_of(next(batches)).backward()
@@ -191,7 +191,7 @@ class DiLoCo:
     def steps(self, *, rounds: int) -> Iterator[int]:
         """Count this worker's local steps from 0 until the run has completed `rounds` rounds.
 
-        A warning is logged if it has completed them before.
+        A warning is logged if it has completed them before. Raises nothing.
         """
         return self._run.steps(rounds)
 
@@ -212,7 +212,7 @@ class DiLoCo:
         for parameter, state in list(self._inner.state.items()):
             if id(parameter) not in self._has_state:
                 del self._inner.state[parameter]
-            else:  # an optimizer such as Adagrad creates its state only in its constructor
+            else:  # some optimizers create their state only in their constructor
                 for value in filter(torch.is_tensor, state.values()):
                     local_part(value).zero_()
 
@@ -234,6 +234,9 @@ class DiLoCo:
         """Leave the run, remove the hooks, and close the client unless it was passed to the constructor.
 
         Local steps since the last exchange stay in the parameters, but reach no other worker.
+
+        Raises:
+            FailedPrecondition: The call is made in a callback of the client.
         """
         self._closing.close()
 

@@ -137,7 +137,7 @@ def test_more_workers_at_least_than_there_can_be() -> None:
     ("change", "words"),
     [
         ({"round_": 9}, "round: expected at most 0, received 9"),
-        ({"weight": 0}, "weight: expected an integer from 1 to 16777216, received 0"),
+        ({"weight": 2**24 + 1}, "weight: expected an integer from 0 to 16777216, received 16777217"),
         ({"rank": 64}, "rank: expected 0 to 63, received 64"),
         ({"lease_epoch": 9}, "does not hold the lease"),
     ],

@@ -6,7 +6,7 @@ and the host copies.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 import numpy as np
@@ -54,6 +54,9 @@ class Fragment:
         self._future: Future[Contributed] | None = None
         self._received: Tensors | None = None
         self._rejected: errors.NonFinite | None = None
+        self._contribution: Callable[[Model], Future[Contributed]] = _sit_out
+        self._copies: list[Model] = []
+        """Further members that repeat the contribution in flight."""
 
     @property
     def model(self) -> Model:
@@ -116,10 +119,27 @@ class Fragment:
                 values[np.isinf(values) & np.isfinite(self._base[stored])] = np.nan
             elif stored.endswith("num_batches_tracked"):
                 np.minimum(values, 1 << 24, out=values)
+        self._contribution = lambda one: one.contribute(moved, weight=weight, timeout=EXCHANGE_S_MAX, buffers=buffers)
         try:
-            self._future = model.contribute(moved, weight=weight, timeout=EXCHANGE_S_MAX, buffers=buffers)
+            self._future = self._contribution(model)
         except errors.NonFinite as error:
-            self._future, self._rejected = model._sit_out(EXCHANGE_S_MAX), error
+            self._contribution, self._rejected = _sit_out, error
+            self._future = _sit_out(model)
+
+    def count_processes(self, open_again: Callable[[str], Model]) -> bool:
+        """If the round lacks members, repeat the contribution once for each further process of the group, as each of
+        them did in release 0.1.0. Returns whether that was necessary."""
+
+        def add() -> bool:
+            if self._copies or not self._lacks_members():
+                return False
+            for _ in range(self._group.size - 1):
+                self._copies.append(copy := open_again(self.model.name))
+                if copy.join().version == self.round:
+                    self._contribution(copy)
+            return True
+
+        return self._group.decide(add)
 
     def outcome(self, seconds: float) -> dict[str, Any]:
         """Wait at most so long for the exchange in flight. If it is done, the result has `counted` and `excluded`, and
@@ -145,7 +165,8 @@ class Fragment:
                 raise
             self._received = self.model._pull_newest(None)  # an older server cannot list an excluded member
             return {"round": self._received.version, "counted": False, "excluded": True}
-        self._received = done.weights
+        self._received, self._contribution = done.weights, _sit_out
+        self.close_copies()
         return {"round": done.round, "counted": done.counted, "excluded": done.excluded}
 
     def raise_if_rejected(self) -> None:
@@ -166,9 +187,16 @@ class Fragment:
 
     def is_deserted(self) -> bool:
         """Whether too few members are left for the round of the exchange in flight to begin."""
+        return self._group.decide(self._lacks_members)
 
-        def look() -> bool:
-            found = self.model._admin.describe(self.model.name)
-            return sum(rank.held for rank in found.ranks) < found.spec.min_workers and not self.model._engine.in_flight
+    def _lacks_members(self) -> bool:
+        found = self.model._admin.describe(self.model.name)
+        return sum(rank.held for rank in found.ranks) < found.spec.min_workers and not self.model._engine.in_flight
 
-        return self._group.decide(look)
+    def close_copies(self) -> None:
+        while self._copies:
+            self._copies.pop().close()
+
+
+def _sit_out(model: Model) -> Future[Contributed]:
+    return model._sit_out(EXCHANGE_S_MAX)

@@ -58,18 +58,20 @@ class Run:
         Args:
             before_exchange: Raises if the replica can no longer be exchanged.
             after_reset: Discards the state of the inner optimizer.
-            may_count_processes: Whether to raise `CountsProcesses` for such a run.
+            may_count_processes: Whether the script may be one of release 0.1.0, whose `min_workers` counted the
+                processes of a DDP group. If so, `CountsProcesses` is raised for a run of that release.
         """
         self._settings, self._replica, self._group = settings, replica, group
         self._before_exchange, self._after_reset = before_exchange, after_reset
         self._fragments: list[Fragment] = []
         self._until: int | None = None
+        self._may_count_processes, self._counts_processes = may_count_processes and settings.min_workers > 1, False
         self.models: list[Model] = []
         """Empty except in the group's first process."""
         self.global_step = 0
         with contextlib.ExitStack() as self._closing:
             group.decide(lambda: self._connect(servers))
-            self._open(may_count_processes)
+            self._open()
             self._catch_up(self._fragments)
             self._closing = self._closing.pop_all()
 
@@ -81,10 +83,10 @@ class Run:
         self._client = servers
         self._existing: list[ModelSpec] = opening.existing_fragments(servers, self._settings.name)
 
-    def _open(self, may_count_processes: bool) -> None:
+    def _open(self) -> None:
         settings, group, entries = self._settings, self._group, self._replica.entries
         known = group.decide(self._match)
-        if known and may_count_processes and settings.min_workers > 1 and any(map(str.__ne__, known, known.values())):
+        if known and self._may_count_processes and any(map(str.__ne__, known, known.values())):
             raise CountsProcesses
         new = [] if known else opening.new_fragments(entries, settings.fragments)
         names = known or {tensor.name: tensor.name for tensors in new for tensor in tensors}
@@ -98,6 +100,7 @@ class Run:
             parameters, buffers = ({stored: names[stored] for stored in role} for role in roles)
             model = self.models[index] if group.leads else None
             self._fragments.append(Fragment(group, self._replica, model, parameters, buffers))
+            self._closing.callback(self._fragments[-1].close_copies)
         local = [name for name, entry in entries.items() if entry.role is Role.BUFFER and name not in self.exchanged]
         if local and group.leads:
             message = "the run %r was created without the buffers %s, so they stay local and are not saved with it"
@@ -202,6 +205,8 @@ class Run:
             if wanted and fragment.steps and not fragment.sent_steps and self.global_step >= self._due(fragment):
                 self._before_exchange()
                 fragment.send(settings.weight)
+                if self._counts_processes:
+                    fragment.count_processes(self._open_again)
                 if not settings.delay:
                     self._be_patient(fragment)
 
@@ -212,10 +217,24 @@ class Run:
             if (why := self._finish(fragment, min(left_s, WAIT_S_MAX), realign=realign)) is None:
                 return
             left_s -= WAIT_S_MAX
+        if self._may_count_processes and fragment.count_processes(self._open_again):
+            if self._group.leads and not self._counts_processes:
+                log.warning(
+                    "%s: fewer than min_workers=%d workers are present, so each process of this DDP group counts as "
+                    "one. To wait for that many groups, pass process_group=",
+                    self._settings.name,
+                    self._settings.min_workers,
+                )
+            self._counts_processes = True
+            self._be_patient(fragment, realign=realign)
+            return
         fragment.overdue = True
         if self._group.leads:
             one = f" (this group of {self._group.size} processes counts as one worker)" * (self._group.size > 1)
             log.warning("%s: the exchange is taking long%s: %s", fragment.model.name, one, why)
+
+    def _open_again(self, name: str) -> Model:
+        return self._client.model(name, codec=self._settings.codec, timeout=self._settings.timeout)
 
     def _wait(self, fragment: Fragment, *, realign: bool = True) -> None:
         while fragment.sent_steps:

@@ -21,6 +21,7 @@ from paramserver.wire.spec import TensorSpec
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.process_group import is_sharded
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """Types that parameters may have. The servers keep float32; half-precision parameters are rounded copies of that."""
@@ -191,6 +192,8 @@ def checked(named_parameters: Iterable[tuple[str, torch.nn.Parameter]]) -> dict[
         if not isinstance(name, str) or not torch.is_tensor(parameter):
             raise InvalidArgument("named_parameters", EXPECTED)
         where = f"tensor {name!r}: expected"
+        if is_sharded(parameter):
+            raise InvalidArgument(f"tensor {name!r} is a DTensor", "pass the FSDP2 module instead of its parameters")
         if not parameter.is_meta:
             check_plain(name, parameter)
         if parameter.dtype not in DTYPES:

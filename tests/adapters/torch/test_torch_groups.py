@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+from unittest import mock
 
 import pytest
 import torch
@@ -252,6 +253,19 @@ def test_a_run_with_the_old_names_of_a_ddp_module_resumes(processes, run, min_wo
     assert stored.keys() == old.keys()
     for one in found[:2]:
         close(one["weights"]["head.bias"], torch.from_numpy(stored["module.head.bias"]), atol=0)
+
+
+def impatiently(**options):
+    with mock.patch("paramserver.worker.local_steps.run.PATIENCE_S", 0.01):
+        return train_diloco(**options)
+
+
+def test_a_script_whose_minimum_counts_ddp_processes_still_finishes(processes, run):
+    options = {"layout": ONE_PAIR, "kind": "ddp", "rounds": 3, "servers": run["servers"]}
+    found = processes.run(impatiently, min_workers=2, grace=0, name=run["name"], **options)
+    close(found[0]["weights"], found[1]["weights"], atol=0)
+    with paramserver.connect(run["servers"]) as client:
+        assert {one.round: len(one.members) for one in client.rounds(run["name"])} == {0: 2, 1: 2, 2: 2}
 
 
 def die_in_a_round(**options):

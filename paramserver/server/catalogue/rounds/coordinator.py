@@ -109,7 +109,7 @@ class Rounds:
         if generation != model.generation:
             raise Refusal(Reason.NOT_FOUND, f"model {model.model} has generation {model.generation}", field="model")
         if not 0 <= member.weight <= WEIGHT_MAX:
-            raise invalid("weight", f"an integer from 1 to {WEIGHT_MAX}", member.weight)
+            raise invalid("weight", f"an integer from 0 to {WEIGHT_MAX}", member.weight)
         if round_ > next_round(model):
             expected = f"at most {next_round(model)}"
             raise invalid("round", expected, round_, reason=Reason.FAR_AHEAD)
