@@ -1,4 +1,4 @@
-"""The Euclidean norm of a gradient, with the same bits on every machine (S16 one-norm).
+"""The Euclidean norm of a gradient, bit-identical on every machine (S16 one-norm).
 
 A leader computes the norm of each block, and a worker combines those of all blocks. Neither uses BLAS or a vectorized
 reduction, whose order of additions depends on the processor.

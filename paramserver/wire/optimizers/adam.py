@@ -116,7 +116,7 @@ class Adam(OptimizerSpec):
 
 
 def _power(base: float, exponent: int) -> float:
-    """By repeated squaring, which gives the same bits on every platform, unlike `pow`."""
+    """By repeated squaring, which is bit-identical on every platform, unlike `pow`."""
     result = 1.0
     while exponent:
         if exponent & 1:

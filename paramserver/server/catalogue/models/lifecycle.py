@@ -131,9 +131,10 @@ class Lifecycle:
         except NotApplied as refused:
             if refused.answer.reason != Reason.CONFLICT:
                 raise
+            several = refused.answer.message.startswith("ranks ")
             raise Refusal(
                 Reason.CONFLICT,
-                f"{refused.answer.message}, by {self._leader.holder(refused.answer.holder)}",
+                f"{refused.answer.message}, {'the first ' * several}by {self._leader.holder(refused.answer.holder)}",
                 field="force",
                 hint="stop its workers or wait for their leases to expire, or pass --force (force=True)",
             ) from None
