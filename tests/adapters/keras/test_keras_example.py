@@ -1,0 +1,32 @@
+"""`examples/keras_cnn.py` under `paramserver launch`, with a data file in the format of MNIST."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from paramserver.lab.processes import completed
+
+EXAMPLE = str(Path(__file__).parents[3] / "examples/keras_cnn.py")
+WAIT_S = 240.0
+
+
+@pytest.mark.timeout(WAIT_S + 30)
+def test_two_workers_learn_the_classes_that_only_the_other_has(tmp_path):
+    """The label is the position of a bright stripe. Worker 0 gets the even labels, and worker 1 the odd ones."""
+    labels = np.arange(64) % 4
+    images = np.random.default_rng(0).integers(0, 50, (64, 28, 28), np.uint8)
+    for image, label in zip(images, labels, strict=True):
+        image[6 * label + 2 : 6 * label + 6] = 255
+    np.savez(tmp_path / "data.npz", x_train=images, y_train=labels, x_test=images, y_test=labels)
+    launch = [sys.executable, "-m", "paramserver", "launch", "--local-servers", str(tmp_path / "state"), "-n", "2"]
+    script = [sys.executable, EXAMPLE, "--data", str(tmp_path / "data.npz"), "--rounds", "5"]
+    ran = completed([*launch, "--", *script], WAIT_S)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    first, second = re.findall(r"worker \d: 32 images, 5 rounds, test accuracy (\S+)", ran.stdout)
+    assert first == second
+    assert float(first) > 0.5
