@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -21,6 +22,8 @@ from paramserver.worker.local_steps.settings import USUAL_OUTER, Settings
 from paramserver.worker.tensors import Array
 
 __all__ = ["DiLoCo", "set_weights"]
+
+log = logging.getLogger("paramserver.diloco")
 
 
 class DiLoCo(keras.callbacks.Callback):
@@ -133,18 +136,32 @@ class DiLoCo(keras.callbacks.Callback):
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         run = self._run
         assert run is not None
-        for _ in range(batch + 1 - self._batches):
+        # With steps_per_execution, Keras reports the last execution of an epoch as a full one.
+        done = min(batch + 1, self.params.get("steps") or batch + 1)
+        for _ in range(done - self._batches):
             if run.acts_next:
                 self.model  # noqa: B018 - on JAX, this property copies the training state into the variables
             run.stepped()
-        self._batches = batch + 1
+        self._batches = done
         if self._complete:
             self.model.stop_training = True
+
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        # In on_train_end, an exchange could overwrite the weights that EarlyStopping has just restored.
+        if self._run is not None and (self.model.stop_training or epoch + 1 == self.params.get("epochs")):
+            self._run.drain()
 
     def on_train_end(self, logs: Any = None) -> None:
         try:
             if self._joined and self._run is not None:
                 self._run.drain()
+                if not self._was_complete and not self._run.exchanges:
+                    log.warning(
+                        "fit() ended before the first exchange, so the run %r has learned nothing from it and the next "
+                        "fit() starts over; train for more than sync_every=%d batches",
+                        self._settings.name,
+                        self._settings.sync_every,
+                    )
                 if self._was_complete:
                     self.reset()  # Keras stops only after a batch, which must not change the run's result
         finally:

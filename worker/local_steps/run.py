@@ -69,6 +69,8 @@ class Run:
         self.models: list[Model] = []
         """Empty except in the group's first process."""
         self.global_step = 0
+        self.exchanges = 0
+        """How many this worker has begun."""
         with contextlib.ExitStack() as self._closing:
             group.decide(lambda: self._connect(servers))
             self._open()
@@ -205,6 +207,7 @@ class Run:
             if wanted and fragment.steps and not fragment.sent_steps and self.global_step >= self._due(fragment):
                 self._before_exchange()
                 fragment.send(settings.weight)
+                self.exchanges += 1
                 if self._counts_processes:
                     fragment.count_processes(self._open_again)
                 if not settings.delay:

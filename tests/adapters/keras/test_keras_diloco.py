@@ -87,6 +87,24 @@ def test_fit_stops_at_the_last_round_and_a_new_model_resumes(run, client, steps_
         paramserver.keras.set_weights(reader, {"0.kernel": np.zeros(3)})
 
 
+def test_a_short_last_execution_counts_only_its_batches(run):
+    diloco = paramserver.keras.DiLoCo(sync_every=8, **run)
+    model_of(steps_per_execution=3).fit(X, Y, epochs=2, callbacks=[diloco], **FIT)
+    assert (diloco.round, diloco.global_step) == (2, 16)
+
+
+def test_a_fit_without_an_exchange_warns(run, caplog):
+    model_of().fit(X, Y, callbacks=[paramserver.keras.DiLoCo(**run)], **FIT)
+    assert "fit() ended before the first exchange" in caplog.text
+
+
+def test_an_exchange_in_flight_does_not_undo_early_stopping(run):
+    model = model_of()
+    early = keras.callbacks.EarlyStopping("loss", min_delta=1e9, patience=1, mode="min", restore_best_weights=True)
+    model.fit(X, Y, epochs=5, callbacks=[early, paramserver.keras.DiLoCo(sync_every=4, delay=1, **run)], **FIT)
+    assert_close(model, early.best_weights)
+
+
 def test_fragments_lose_no_step_of_a_single_worker(run):
     model, plain = model_of(), model_of()
     model.fit(X, Y, callbacks=[paramserver.keras.DiLoCo(sync_every=4, fragments=2, **run)], **FIT)
