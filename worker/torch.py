@@ -31,7 +31,7 @@ from paramserver.worker.pytorch import loading
 from paramserver.worker.pytorch.connection import Connection, once_free
 from paramserver.worker.pytorch.gradients import Gradients
 from paramserver.worker.pytorch.hyperparameters import Hyperparameters, check_no_state, to_torch
-from paramserver.worker.pytorch.process_group import ProcessGroup, is_distributed
+from paramserver.worker.pytorch.process_group import ProcessGroup, is_distributed, wrappers_around
 from paramserver.worker.pytorch.rates import Rate
 from paramserver.worker.pytorch.tracking import Tracker
 from paramserver.worker.pytorch.weights import Weights, named_groups
@@ -488,6 +488,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise FailedPrecondition("the GradScaler's last step failed", "call zero_grad() and compute the step again")
         gradients, scaled = self._gradients, hasattr(self, "found_inf")
         scale, overflow = getattr(self, "grad_scale", None), bool(getattr(self, "found_inf", False))
+        if not self._started and wrappers_around(self._weights.parameters.values()):
+            gradients.stop_watching()  # each DDP process is a rank, and DDP replaces the gradients with their mean
         if overflow and self._stock is None:
             return None
         if not overflow:

@@ -160,6 +160,8 @@ class Publisher:
             Closed: The publisher or its client is closed.
             Forked: The client was created before a fork.
         """
+        if self._group.size > 1 and len(set(versions := self._group.collect(lambda: repr(version)))) > 1:
+            raise InvalidArgument(f"the processes publish the versions {', '.join(versions)}", "pass the same in all")
         whole = gathered(weights, self._group)
         return self._in_first_process(lambda: self._start_publish(whole, version, timeout))
 

@@ -98,6 +98,11 @@ class Gradients:
                 self.open.put(name)
             self._seen[name] = _Seen(gradient, gradient._version, fingerprint(gradient))
 
+    def stop_watching(self) -> None:
+        """Send gradients only in `step()`, as they are then. Nothing may have been sent early yet."""
+        self._watch = self.may_stream = False
+        self._seen.clear()
+
     def discard(self) -> None:
         """The gradients so far were zeroed or rejected."""
         self.irregular |= self.open is not None and bool(self._seen)

@@ -43,6 +43,11 @@ class Hyperparameters:
         """Raises InvalidArgument for an optimizer that the servers cannot run."""
         self._name = type(optimizer).__name__
         translation = _TRANSLATIONS.get(type(optimizer))
+        if translation is None and isinstance(getattr(optimizer, "optimizer", None), torch.optim.Optimizer):
+            raise InvalidArgument(
+                f"optimizer {self._name} is a wrapper around another optimizer",
+                "create the DistributedOptimizer first, and pass it to accelerator.prepare()",
+            )
         if translation is None:
             supported = either(kind.__name__ for kind in _TRANSLATIONS)
             raise InvalidArgument(

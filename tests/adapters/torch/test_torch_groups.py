@@ -390,17 +390,21 @@ def one_rank_per_process(**options):
     if group is None:
         return None
     net = wrapped(Net(), "ddp", group)
-    place = {"rank": group.rank(), "ranks": 2, "timeout": 60, "overlap": False}
+    place = {"rank": group.rank(), "ranks": 2, "timeout": 60}
     with DistributedOptimizer(paramserver.sgd(0.1), net.named_parameters(), **place, **options) as optimizer:
-        loss_of(net, 0, 0, group).backward()
-        optimizer.step()
+        for step in range(3):
+            optimizer.zero_grad()
+            loss_of(net, 0, step, group).backward()
+            optimizer.step()
         return optimizer.model.rank, whole(net.module)
 
 
 def test_a_script_with_one_rank_per_ddp_process_still_works(processes, run):
     net = Net()
-    loss_of(net, 0, 0).backward()
-    torch.optim.SGD(net.parameters(), lr=0.1).step()
+    for step in range(3):
+        net.zero_grad()
+        loss_of(net, 0, step).backward()
+        torch.optim.SGD(net.parameters(), lr=0.1).step()
     for rank, (held, weights) in enumerate(processes.run(one_rank_per_process, **run)[:2]):
         assert held == rank
         close(weights, net.state_dict())
