@@ -111,7 +111,7 @@ class Job:
                 for rank in range(self._plan.workers):
                     self._start(rank)
                 pids = ", ".join(str(worker.process.pid) for worker in self._workers.values())
-                self._say(f"started {_workers(self._plan.workers)}, pid {pids}")
+                self._say(f"{_workers(self._plan.workers)}, process{'es' * (self._plan.workers > 1)} {pids}")
                 if self._plan.gpus is not None:
                     self._say(self._plan.gpus)
                 while self._workers:

@@ -38,7 +38,7 @@ def cluster() -> Iterator[Cluster]:
 def blocks(name: str) -> list[str]:
     """The Python blocks of a page, but for those of PyTorch, which run where it is installed (make test-torch)."""
     found = re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
-    return [block for block in found if "import torch" not in block]
+    return [block for block in found if "torch." not in block]
 
 
 def environment() -> dict[str, str]:

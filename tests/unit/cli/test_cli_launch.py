@@ -147,7 +147,7 @@ def test_the_launcher_says_whose_each_gpu_is(
     monkeypatch.setattr(launch_gpus, "visible", lambda: 1)
     assert run(["launch", "-n", "2", "--servers", SERVERS, "--", "true"]) == 0
     first, second, *_ = capfd.readouterr().err.splitlines()
-    assert "started 2 workers, pid" in first
+    assert "2 workers, processes" in first
     assert "2 workers share 1 GPU" in second
 
 
