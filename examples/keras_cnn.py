@@ -63,7 +63,7 @@ def main() -> None:
         name=options.name,
         sync_every=20,
         rounds=options.rounds,
-        # A short run averages the weights. The default outer momentum would leave the statistics behind the weights.
+        # Plain averaging is enough for a short run. Omit `outer` for the Nesterov momentum of DiLoCo.
         outer=paramserver.sgd(1.0),
         # Each share of the data is on one worker only, so every round waits for all of them.
         min_workers=workers,
