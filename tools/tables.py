@@ -47,7 +47,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "push-pull-pulls": lambda: push_pull.table(stored("push_pull-pulls")),
     "push-pull-memory": lambda: push_pull.table(stored("push_pull-memory")),
     "push-pull-terms": lambda: push_pull.table(stored("terms")),
-    "diloco": lambda: diloco.page(diloco.load(PUSH_PULL / "diloco.json")),
+    **{f"diloco-{name}": lambda name=name: diloco.block(name, stored("diloco")) for name in diloco.BLOCKS},
     "recipe": lambda: recipe.page(stored("recipe")),
     "overload": lambda: report.overload([stored("overload"), stored("overload_workers")]),
     "client-overhead": lambda: report.client_overhead(stored("client_overhead")),

@@ -1,18 +1,20 @@
-"""What is learned, sent and lost where workers exchange once in 50 steps, and come and go.
+"""Measure DiLoCo: loss, traffic, process groups, and what faults cost.
 
     python -m benchmarks.diloco --out docs/benchmarks/diloco.json
-    python -m benchmarks.diloco --parts kill,thin --out docs/benchmarks/diloco.json     # these again; others are kept
+    python -m benchmarks.diloco --parts kill,thin --out docs/benchmarks/diloco.json     # keeps the other parts
 
-loss      four workers, each with a quarter of a text that comes with Python, train a next-character model: exchanging
-          every step, in rounds, in rounds with int8; and one alone. The loss is that on text which nobody trained on
-kill      a leader is killed in each round
-elastic   one of the four is killed for good at half time; two workers, then four, then two; a run had again from its
-          list of rounds
-thin      `paramserver.torch.DiLoCo` on links of 10 Mbit/s
-torchft   the same drills for ours and for torchft's DiLoCo, in turns (`make install-torchft` first)
+loss              four workers train a next-character model, exchanging every step or in rounds; and one worker alone
+kill              a leader is killed in each round
+elastic           workers are killed, join and leave; a run is replayed from its list of rounds
+thin              `paramserver.torch.DiLoCo` on links of 10 Mbit/s
+groups            DDP and FSDP2 groups compared with single workers: weights and bytes
+batchnorm         a ResNet's accuracy in the worker that trained it, in the saved file and in a new worker
+drills            workers and a leader are killed or stopped
+torchft           the same drills for torchft's DiLoCo, with timeouts equal to paramserver's
+torchft_defaults  the same drills with torchft's defaults
 
-Three servers, loopback, fsync on, everything on the same cores. All parts take about 20 minutes of a machine with two
-cores that does nothing else; `--quick` shows in a few that they work.
+The parts from `thin` on need `make install-torchft`. Three servers with fsync run on loopback and share the cores with
+the workers. All parts take about 25 minutes on two idle cores. `--quick` only checks that they work.
 """
 
 from __future__ import annotations
@@ -31,12 +33,17 @@ from benchmarks.diloco import environment, report
 from benchmarks.diloco.size import QUICK, Size
 
 PARTS = {
-    "loss": "benchmarks.diloco.learning",
-    "kill": "benchmarks.diloco.leaders",
-    "elastic": "benchmarks.diloco.elastic",
-    "thin": "benchmarks.diloco.thin",
-    "torchft": "benchmarks.diloco.beside",
+    "loss": ("learning", "run"),
+    "kill": ("leaders", "run"),
+    "elastic": ("elastic", "run"),
+    "thin": ("thin", "run"),
+    "groups": ("groups", "run"),
+    "batchnorm": ("batchnorm", "run"),
+    "drills": ("beside", "ours"),
+    "torchft": ("beside", "torchft_equal"),
+    "torchft_defaults": ("beside", "torchft_defaults"),
 }
+WITHOUT_TORCH = {"loss", "kill", "elastic"}
 
 
 def parts_of(text: str) -> list[str]:
@@ -58,7 +65,8 @@ def stored(path: str | None, quick: bool) -> dict[str, Any]:
 
 
 def measured(part: str, size: Size) -> dict[str, Any]:
-    run: Callable[[Size], dict[str, Any]] = import_module(PARTS[part]).run
+    module, function = PARTS[part]
+    run: Callable[[Size], dict[str, Any]] = getattr(import_module(f"benchmarks.diloco.{module}"), function)
     began = time.monotonic()
     found = run(size)
     wall_s = round(time.monotonic() - began, 1)
@@ -74,7 +82,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too; what it holds of other parts is kept")
     options = parser.parse_args(arguments)
     parts = stored(options.out, options.quick)
-    if {"thin", "torchft"} & {*options.parts}:
+    if {*options.parts} - WITHOUT_TORCH:
         environment.check()  # at once, not after the parts before them
     for part in options.parts:
         parts[part] = measured(part, QUICK if options.quick else Size())

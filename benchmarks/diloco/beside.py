@@ -1,57 +1,79 @@
-"""The same drills for our DiLoCo and for torchft's, in turns: what a fault costs the workers that it did not hit.
+"""The same drills for our DiLoCo and for torchft's: what a fault costs the workers that it did not hit.
 
 Owns the drills and what is counted. Must not know: how either system is started.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import signal
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from typing import Any
 
 from benchmarks.diloco import environment
 from benchmarks.diloco.crew import Crew, Plan, Worker
 from benchmarks.diloco.crew_ours import Ours
-from benchmarks.diloco.crew_torchft import OPTIONS, Torchft
+from benchmarks.diloco.crew_torchft import DEFAULTS, EQUAL, Torchft
 from benchmarks.diloco.size import Size
 from paramserver.lab.cluster import wait_for
 from paramserver.lab.errors import DeadlinePassed
 
 WORKERS = 3
-PACE_S = 0.03
+LOCAL_STEPS, PACE_S = 10, 0.15
+"""Workers mostly sleep, so that other load on the machine changes the length of a round little."""
 AWAY_S = 10.0
 """How long a stopped worker or a killed coordinator is away."""
-ROUND_S, END_S = 60.0, 150.0
-SYSTEMS = (Torchft, Ours)
+ROUND_S, END_S, POLL_S = 60.0, 75.0, 0.05
 KILL, KILL_IN_EXCHANGE, STOP, COORDINATOR = "kill_worker", "kill_worker_in_exchange", "stop_worker", "kill_coordinator"
 DRILLS = (KILL, KILL_IN_EXCHANGE, STOP, COORDINATOR)
 
 
-def run(size: Size) -> dict[str, Any]:
-    plan = Plan(workers=WORKERS, rounds=size.drill_rounds, pace_s=PACE_S)
+def ours(size: Size) -> dict[str, Any]:
+    return run(size, Ours)
+
+
+def torchft_equal(size: Size) -> dict[str, Any]:
+    return run(size, lambda plan: Torchft(plan, EQUAL))
+
+
+def torchft_defaults(size: Size) -> dict[str, Any]:
+    return run(size, lambda plan: Torchft(plan, DEFAULTS))
+
+
+def run(size: Size, system: Callable[[Plan], Ours | Torchft]) -> dict[str, Any]:
+    plan = Plan(workers=WORKERS, rounds=size.drill_rounds, local_steps=LOCAL_STEPS, pace_s=PACE_S)
     rows = []
-    for fault in DRILLS[: size.drills]:
-        for system in SYSTEMS:
-            with system(plan) as crew:
-                rows.append({"system": crew.name, "fault": fault, **drill(crew, fault)})
+    with contextlib.ExitStack() as stack:
+        # All processes, including replacements, import PyTorch before the first drill begins.
+        crews = {fault: stack.enter_context(system(plan)) for fault in DRILLS[: size.drills]}
+        for fault, crew in crews.items():
+            for place in (*range(WORKERS), *([0] if fault in (KILL, KILL_IN_EXCHANGE) else [])):
+                crew.prepare(place)
+        for crew in crews.values():
+            crew.await_loaded()
+        for fault, crew in crews.items():
+            rows.append({"system": crew.name, "fault": fault, **drill(crew, fault)})
             print(rows[-1], file=sys.stderr, flush=True)
+            for worker in crew.workers:
+                worker.process.kill()
     return {
         "peers": environment.versions(),
         "workers": WORKERS,
         "local_steps": plan.local_steps,
         "pace_ms": round(PACE_S * 1000),
         "away_s": AWAY_S,
-        "settings": OPTIONS,
+        "settings": crew.options,
         "rows": rows,
     }
 
 
 def drill(crew: Crew, fault: str) -> dict[str, Any]:
     """Breaks a process a third of the way through, and mends it."""
-    team = [crew.prepare(place) for place in range(WORKERS)]
+    team = crew.workers[:WORKERS]
     crew.begin(*team)
     victim, others = team[0], team[1:]
     until(lambda: len(victim.rounds()) >= crew.plan.rounds // 3, ROUND_S)
@@ -74,7 +96,7 @@ def drill(crew: Crew, fault: str) -> dict[str, Any]:
         else:
             victim.process.kill()
         until(lambda: all(worker.rounds(broken) or worker.over for worker in others), ROUND_S)
-        back = crew.prepare(victim.place)
+        back = crew.workers[WORKERS]
         crew.begin(back)
         team = [back, *others]
     until(lambda: all(worker.over for worker in team), END_S)
@@ -93,6 +115,7 @@ def found(crew: Crew, team: list[Worker], others: list[Worker], broken: float) -
         "waited_s": None if gap is None else round(max(0.0, gap - usual), 2),
         "watched_s": round(time.monotonic() - broken),
         "steps_lost": [crew.steps_lost(worker) for worker in crew.workers],
+        "failed": sum(not worker.process.running and not worker.told("end") for worker in team),
         "finished": all(worker.told("end") for worker in team),
         "loss": next((one["loss"] for one in others[0].told("end")), None),
     }
@@ -101,6 +124,6 @@ def found(crew: Crew, team: list[Worker], others: list[Worker], broken: float) -
 def until(condition: Any, timeout_s: float) -> None:
     """Not for longer than that: what did not happen shows in the figures."""
     try:
-        wait_for(condition, "", timeout_s)
+        wait_for(condition, "", timeout_s, POLL_S)
     except DeadlinePassed:
         pass

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from benchmarks.diloco.environment import PYTHON
-from benchmarks.diloco.events import Event, told
+from benchmarks.diloco.events import LOADED, Event, told
 from paramserver.lab.processes import Child
 
 MODEL = "run"
-START_S = 120.0
+START_S = 240.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,6 +100,7 @@ class Crew(ABC):
         given = {
             "servers": self.servers,
             "model": MODEL,
+            "start": str(go.with_suffix(".start")),
             "go": str(go),
             "breaks": str(breaks),
             "place": place,
@@ -115,8 +116,14 @@ class Crew(ABC):
         self.workers.append(worker)
         return worker
 
+    def await_loaded(self) -> None:
+        for worker in self.workers:
+            worker.process.await_line(LOADED, START_S)
+
     def begin(self, *workers: Worker) -> None:
         """When all of them are ready."""
+        for worker in workers:
+            worker.go.with_suffix(".start").touch()
         for worker in workers:
             worker.process.await_line('{"at"', START_S)
         for worker in workers:

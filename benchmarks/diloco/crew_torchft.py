@@ -4,36 +4,50 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from benchmarks.diloco.crew import START_S, Crew, Plan, Worker
 from benchmarks.diloco.environment import PYTHON
+from benchmarks.diloco.events import LOADED
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 
-OPTIONS: dict[str, Any] = {"quorum_retries": 10, "connect_timeout_s": 2.0}
-"""With torchft's own, 0 and 60 s, a lighthouse that is away at an exchange ends all workers."""
+DEFAULTS = {"heartbeat_timeout_ms": 5_000, "join_timeout_ms": 60_000, "quorum_retries": 0, "connect_timeout_s": 60}
+"""The defaults of the command `torchft_lighthouse` and of `Manager`."""
+EQUAL = {**DEFAULTS, "heartbeat_timeout_ms": 1_000, "quorum_retries": 10, "connect_timeout_s": 2}
+"""The heartbeat timeout equals paramserver's default grace, and workers retry a lost lighthouse. The join timeout
+stays: if it is shorter than a round, a returning worker makes healthy workers miss their quorums."""
 
 
 class Torchft(Crew):
     name = "torchft"
     module = "benchmarks.diloco.torchft_member"
 
-    def __init__(self, plan: Plan) -> None:
-        super().__init__(plan, OPTIONS)
+    def __init__(self, plan: Plan, options: Mapping[str, Any]) -> None:
+        super().__init__(plan, options)
         self._folder = Path(tempfile.mkdtemp(prefix="torchft-"))
         self._children: list[Child] = []
         with ReservedPorts(1) as ports:
             self._port = ports.numbers[0]
 
     def __enter__(self) -> Torchft:
-        least = max(1, self.plan.workers - 1)
-        command = [str(PYTHON), "-m", self.module, "--lighthouse", str(self._port), str(least)]
-        self._lighthouse = self.start_process("torchft lighthouse", command, {})
-        self._lighthouse.await_line('{"at"', START_S)
+        self._lighthouse, self._spare = self._prepare_lighthouse("first"), self._prepare_lighthouse("spare")
+        (self._folder / "first").touch()
         return self
+
+    def _prepare_lighthouse(self, name: str) -> Child:
+        """It listens as soon as the file of this name exists."""
+        least = max(1, self.plan.workers - 1)
+        numbers = (self._port, least, self.options["join_timeout_ms"], self.options["heartbeat_timeout_ms"])
+        command = [str(PYTHON), "-m", self.module, "--lighthouse", str(self._folder / name), *map(str, numbers)]
+        return self.start_process(f"{name} lighthouse", command, {})
+
+    def await_loaded(self) -> None:
+        self._lighthouse.await_line('{"at"', START_S)
+        self._spare.await_line(LOADED, START_S)
+        super().await_loaded()
 
     def __exit__(self, *error: Any) -> None:
         for child in self._children:
@@ -56,7 +70,7 @@ class Torchft(Crew):
 
     def kill_coordinator(self) -> Callable[[], None]:
         self._lighthouse.kill()
-        return self._lighthouse.start
+        return (self._folder / "spare").touch
 
     def steps_lost(self, worker: Worker) -> int:
         lost = [one for one in worker.told("round") if not one["counted"]]

@@ -14,7 +14,7 @@ NAMES = ("torch", "torchft", "opentelemetry-sdk")
 def check() -> None:
     """Raises SystemExit that says how it is installed."""
     if not PYTHON.exists():
-        raise SystemExit(f"parts thin and torchft need PyTorch and torchft in an environment of their own: {INSTALL}")
+        raise SystemExit(f"these parts need PyTorch and torchft in an environment of their own: {INSTALL}")
 
 
 def versions() -> dict[str, str]:

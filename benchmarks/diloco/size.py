@@ -12,8 +12,10 @@ class Size:
     """Of each worker, a multiple of `member.LOCAL_STEPS`."""
     kills: int = 20
     thin_rounds: int = 20
+    group_rounds: int = 10
+    resnet_rounds: int = 15
     drills: int = 4
     drill_rounds: int = 14
 
 
-QUICK = Size(seeds=1, steps=150, kills=2, thin_rounds=3, drills=1, drill_rounds=6)
+QUICK = Size(seeds=1, steps=150, kills=2, thin_rounds=3, group_rounds=2, resnet_rounds=2, drills=1, drill_rounds=6)

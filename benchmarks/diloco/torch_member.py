@@ -8,7 +8,7 @@ from typing import Any
 
 import paramserver
 import paramserver.torch
-from benchmarks.diloco.events import tell
+from benchmarks.diloco.events import await_start, tell
 from benchmarks.diloco.torch_model import OUTER_MOMENTUM, OUTER_RATE, Training, begin, work
 
 BREAKS_AFTER_S = 0.005
@@ -38,6 +38,7 @@ def main() -> None:
     training = Training(given)
     watch = Watch(training)
     outer = paramserver.momentum(OUTER_RATE, OUTER_MOMENTUM, nesterov=True)
+    await_start(given.start)
     with paramserver.connect(given.servers) as client:
         begin(given)
         training.inner.register_step_post_hook(watch.before)

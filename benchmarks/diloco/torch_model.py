@@ -31,6 +31,8 @@ class Work:
 
     servers: str
     model: str
+    start: str
+    """A file: connect when it exists."""
     go: str
     """A file: begin when it is there."""
     breaks: str
@@ -51,18 +53,26 @@ def work() -> Work:
     return Work(**json.loads(sys.argv[1]))
 
 
+def network() -> torch.nn.Module:
+    return torch.nn.Sequential(
+        torch.nn.Embedding(128, 24),
+        torch.nn.Flatten(),
+        torch.nn.Linear(24 * CONTEXT, 256),
+        torch.nn.GELU(),
+        torch.nn.Linear(256, 128),
+    )
+
+
+def characters() -> torch.Tensor:
+    return torch.frombuffer(bytearray("\n".join(topics.values()), "ascii", "replace"), dtype=torch.uint8).long()
+
+
 class Training:
     def __init__(self, given: Work) -> None:
         self.given = given
-        self.net = torch.nn.Sequential(
-            torch.nn.Embedding(128, 24),
-            torch.nn.Flatten(),
-            torch.nn.Linear(24 * CONTEXT, 256),
-            torch.nn.GELU(),
-            torch.nn.Linear(256, 128),
-        )
+        self.net = network()
         self.inner = torch.optim.AdamW(self.net.parameters(), lr=INNER_RATE)
-        text = torch.frombuffer(bytearray("\n".join(topics.values()), "ascii", "replace"), dtype=torch.uint8).long()
+        text = characters()
         self._seen, self._unseen = text[:-UNSEEN].chunk(given.places)[given.place], text[-UNSEEN:]
         self._draw = torch.Generator().manual_seed(os.getpid())
         self._broken = False

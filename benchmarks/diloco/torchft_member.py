@@ -1,4 +1,4 @@
-"""One worker of torchft's DiLoCo, as a process, or its lighthouse (`--lighthouse PORT LEAST`). All listen on loopback.
+"""One worker of torchft's DiLoCo, as a process, or its lighthouse (`--lighthouse ARGUMENT...`). All listen on loopback.
 
 Must not know: what is broken on the way.
 """
@@ -16,19 +16,18 @@ from typing import Any
 
 import torch
 
-from benchmarks.diloco.events import tell
+from benchmarks.diloco.events import await_start, tell
 from benchmarks.diloco.torch_model import OUTER_MOMENTUM, OUTER_RATE, Training, begin, work
 
 LOOPBACK = "127.0.0.1"
-JOIN_TIMEOUT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 5_000
-"""The defaults of the command torchft_lighthouse; those of the class are others."""
 
 
-def lighthouse(port: int, least: int) -> None:
+def lighthouse(start: str, port: int, least: int, join_timeout_ms: int, heartbeat_timeout_ms: int) -> None:
     from torchft.coordination import LighthouseServer
 
+    await_start(start)
     server = LighthouseServer(
-        f"{LOOPBACK}:{port}", least, join_timeout_ms=JOIN_TIMEOUT_MS, heartbeat_timeout_ms=HEARTBEAT_TIMEOUT_MS
+        f"{LOOPBACK}:{port}", least, join_timeout_ms=join_timeout_ms, heartbeat_timeout_ms=heartbeat_timeout_ms
     )
     tell(ready=server.address())
     threading.Event().wait()
@@ -68,6 +67,7 @@ def worker() -> None:
         net.load_state_dict(state["net"])
         inner.load_state_dict(state["inner"])
 
+    await_start(given.start)
     listener = socket.create_server((LOOPBACK, 0))
     address = listener.getsockname()
     store = TCPStore(*address, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
@@ -112,6 +112,6 @@ def worker() -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "--lighthouse":
-        lighthouse(int(sys.argv[2]), int(sys.argv[3]))
+        lighthouse(sys.argv[2], *map(int, sys.argv[3:]))
     else:
         worker()

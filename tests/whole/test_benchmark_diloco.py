@@ -14,7 +14,6 @@ from benchmarks.diloco.__main__ import main
 def test_leaders_are_killed_within_rounds(tmp_path: Path) -> None:
     out = tmp_path / "diloco.json"
     main(["--quick", "--parts", "kill", "--out", str(out)])
-    found = json.loads(out.read_text())
-    figures = {one["name"]: one for one in found["figures"]}
-    assert figures["same_digest"]["met"]
-    assert figures["leader_killed"]["value"] > 0
+    found = json.loads(out.read_text())["parts"]["kill"]
+    assert found["same_digest"]
+    assert found["worst_ms"] > 0

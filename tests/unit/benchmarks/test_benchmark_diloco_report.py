@@ -1,4 +1,4 @@
-"""Parts of `benchmarks.diloco` that were run alone: stored together, judged together, shown."""
+"""Parts of `benchmarks.diloco` that were run alone: stored together and shown."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks import check
 from benchmarks.diloco import report
 from benchmarks.diloco.__main__ import stored
 
@@ -33,12 +34,11 @@ def elastic() -> dict[str, Any]:
     return {**ABOUT, "steps": 3000, "rows": [row], "replay": {"same_digest": True}}
 
 
-def test_parts_are_shown_in_one_order_whenever_they_were_run() -> None:
+def test_a_result_has_tables_and_ratios_for_the_check(tmp_path: Path) -> None:
     result = report.result({"elastic": elastic(), "loss": learned()}, quick=False)
-    page = report.page(result)
-    assert page.index("### Loss and bytes") < page.index("### Workers that come and go")
-    assert "| the same: mean loss, times that with all four | at most 1.03 |  | 1.02 | met |" in page
-    assert report.page(None) == report.NO_RESULT
+    assert "| Four, one killed halfway | 1.632 | 1,200 |" in report.block("elastic", result)
+    (tmp_path / "diloco.json").write_text(json.dumps(result))
+    assert check.read([tmp_path / "diloco.json"]) == {"diloco_bytes": 200}
 
 
 def test_a_quick_run_is_not_mixed_with_a_whole_one(tmp_path: Path) -> None:
@@ -52,15 +52,9 @@ def test_a_quick_run_is_not_mixed_with_a_whole_one(tmp_path: Path) -> None:
 
 def test_the_steps_of_a_worker_and_of_others_are_told_apart() -> None:
     """The one that was hit comes first, and again at the end when it was started again."""
-    row = {"fault": "kill_worker", "waited_s": 3.5, "finished": True, "steps_lost": [25, 0, 50, 50]}
-    assert report.cost(row, workers=3) == "3.5 s; its own 75, others' 50"
-    row = {"fault": "kill_worker", "waited_s": None, "watched_s": 150, "finished": False, "steps_lost": [25, 50, 50]}
-    assert report.cost(row, workers=3) == "over 150 s; its own 25, others' 100; not all workers finished"
-    row = {"fault": "kill_coordinator", "waited_s": 16.0, "finished": True, "steps_lost": [0, 50, 50]}
-    assert report.cost(row, workers=3) == "16 s; 100"
-
-
-def test_what_a_restarted_worker_loses_is_not_the_others_loss() -> None:
-    rows = [{"system": "paramserver", "fault": "kill_worker", "waited_s": 0.9, "steps_lost": [25, 0, 0, 50]}]
-    found = report.figures({"torchft": {"workers": 3, "rows": rows}})
-    assert {one["name"]: one["value"] for one in found if one["met"]} == {"worker_s": 0.9, "worker_steps": 0}
+    row = {"fault": "kill_worker", "waited_s": 3.5, "finished": True, "failed": 0, "steps_lost": [25, 0, 50, 50]}
+    assert report.cost(row, workers=3) == ["3.5", 75, 50, "yes"]
+    row |= {"waited_s": None, "watched_s": 150, "finished": False, "steps_lost": [25, 50, 50]}
+    assert report.cost(row, workers=3) == ["over 150", 25, 100, "no"]
+    row |= {"fault": "kill_coordinator", "failed": 3}
+    assert report.cost(row, workers=3) == [None, None, 125, "no, 3 of 3 workers exit"]
