@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.processes import completed
 
@@ -23,7 +22,7 @@ SYNC_EVERY = 10
 
 @pytest.mark.timeout(2 * WAIT_S)
 def test_a_killed_group_returns_with_another_size_and_the_saved_model_loads(tmp_path):
-    with Cluster(1) as cluster, paramserver.connect(cluster.endpoints, timeout=WAIT_S) as client:
+    with Cluster(1) as cluster:
         environment = {"PARAMSERVER_SERVERS": cluster.endpoints, "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
         groups = []
 
@@ -34,7 +33,7 @@ def test_a_killed_group_returns_with_another_size_and_the_saved_model_loads(tmp_
             return groups[-1]
 
         def last_round():
-            return client.rounds("diloco-fsdp")[-1].round
+            return int(re.findall(r"^round (\d+):", survivor.output(), re.MULTILINE)[-1])
 
         try:
             victim, survivor = start(2), start(1)
@@ -46,7 +45,7 @@ def test_a_killed_group_returns_with_another_size_and_the_saved_model_loads(tmp_
             cluster.wait_for(lambda: last_round() >= killed_in + 2, "rounds without the killed group", WAIT_S)
             survivor.terminate()
 
-            completed_rounds = last_round() + 1
+            completed_rounds = last_round()
             rounds = completed_rounds + 3
             returned = start(1, rounds)
             assert returned.wait(WAIT_S) == 0, returned.last_words()
