@@ -89,12 +89,18 @@ def spec(tensors: dict[str, tuple[int, ...]]) -> ModelSpec:
 @pytest.mark.parametrize(
     ("asked", "words"),
     [
-        ({"w": (3,), "b": (2,)}, "it has tensors[1] 'b' of shape (1,); asked was tensors[1] 'b' of shape (2,)"),
-        ({"b": (1,), "w": (3,)}, "it has tensors[0] 'w' of shape (3,); asked was tensors[0] 'b' of shape (1,)"),
-        ({"w": (3,)}, "it has tensors 2 tensors, with 'b' of shape (1,); asked was tensors 1 tensors"),
+        (
+            {"w": (3,), "b": (2,)},
+            "it has tensors[1] 'b' of shape (1,), but the request has tensors[1] 'b' of shape (2,)",
+        ),
+        (
+            {"b": (1,), "w": (3,)},
+            "it has tensors[0] 'w' of shape (3,), but the request has tensors[0] 'b' of shape (1,)",
+        ),
+        ({"w": (3,)}, "it has tensors 2 tensors, with 'b' of shape (1,), but the request has tensors 1 tensors"),
         (
             {"w": (3,), "b": (1,), "c": (7, 2)},
-            "it has tensors 2 tensors; asked was tensors 3 tensors, with 'c' of shape (7, 2)",
+            "it has tensors 2 tensors, but the request has tensors 3 tensors, with 'c' of shape (7, 2)",
         ),
     ],
 )

@@ -178,7 +178,7 @@ def test_a_roster_that_does_not_follow_is_refused() -> None:
         (roster(member(0), round_=1, view=2), Reason.INVALID),
         (roster(member(0), member(0), round_=1, view=2), Reason.STALE_LEASE),
         (roster(member(0), replace(member(2), lease_epoch=2), round_=1, view=2), Reason.STALE_LEASE),
-        (roster(member(0), member(2, 0), round_=1, view=2), Reason.INVALID),
+        (roster(member(0), member(2, 2**24 + 1), round_=1, view=2), Reason.INVALID),
     ):
         changed, answer = set_roster(first, command)
         assert (changed, answer.ok, answer.reason) == (first, False, reason)

@@ -34,7 +34,9 @@ def test_rounds_that_lost_a_member_say_which_blocks_they_are_of(
 ) -> None:
     @contextlib.contextmanager
     def connected(_values: Any) -> Iterator[Any]:
-        yield SimpleNamespace(rounds=lambda _name: ROUNDS)
+        yield SimpleNamespace(
+            rounds=lambda _name: ROUNDS, fragments=lambda name: [SimpleNamespace(spec=SimpleNamespace(name=name))]
+        )
 
     monkeypatch.setattr(models, "connected", connected)
     assert models._rounds(Values({"MODEL": "lm", "json": False}, frozenset())) == codes.OK
@@ -76,7 +78,7 @@ def test_what_is_not_there_is_told_while_it_is_waited_for(capsys: pytest.Capture
             raise NotFound("no such model")
         return SimpleNamespace(spec=SimpleNamespace(mode=Mode.PUBLISHED), published=("1",) if name == "policy" else ())
 
-    client: Any = SimpleNamespace(describe=describe)
+    client: Any = SimpleNamespace(fragments=lambda name: [describe(name)])
     for name in ("policy", "polcy", "refused"):
         models.say_if_missing(client, name)
     lines = [line.partition(" ") for line in capsys.readouterr().err.splitlines()]

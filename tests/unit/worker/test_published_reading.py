@@ -42,6 +42,9 @@ class Servers:
         )
         return SimpleNamespace(spec=SimpleNamespace(mode=Mode.PUBLISHED), model=9, published=kept, newest=())
 
+    async def describe(self, name: str) -> Any:
+        raise NotFound(f"no fragment {name!r}")
+
     async def hold(self, number: int) -> Any:
         return SimpleNamespace(spec=weights_spec("w", VERSIONS[number].flat.size, BLOCK_BYTES_MAX), number=number)
 
@@ -202,7 +205,7 @@ def test_who_waits_for_a_long_step_looks_for_it_less_and_less(
     monkeypatch.setattr(subscriber, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
     reader = Subscriber(client, "w")
     engine = SimpleNamespace(model=SimpleNamespace(generation=1))
-    reader._trained = SimpleNamespace(_engine=engine, pull_later=pull)  # type: ignore[assignment]
+    reader._trained = {"w": SimpleNamespace(_engine=engine, pull_later=pull)}
     with pytest.raises(DeadlineExceeded):
         reader._result(reader._step(None, 0, (1, 5), 30.0))
     assert looked[-1] == 30.0

@@ -59,6 +59,7 @@ def test_every_call_says_that_the_process_forked() -> None:
             "Client.unreachable": client.unreachable,
             "Client.models": client.models,
             "Client.describe": lambda: client.describe("m"),
+            "Client.fragments": lambda: client.fragments("m"),
             "Client.rounds": lambda: client.rounds("m"),
             "Client.save": lambda: client.save("m", "m.npz"),
             "Client.load": lambda: client.load("m.npz"),

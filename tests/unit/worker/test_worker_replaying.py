@@ -45,7 +45,7 @@ def test_each_block_has_the_mean_of_those_that_it_is_listed_with() -> None:
         ({"rounds": [{"round": 0}]}, "expected what `paramserver model rounds --json` prints"),
         ({"rounds": "rounds"}, "expected what `paramserver model rounds --json` prints"),
         ({"rounds": [listed(0, {})]}, "expected what `paramserver model rounds --json` prints"),
-        ({"rounds": [listed(0, {0: 0})]}, "expected what `paramserver model rounds --json` prints"),
+        ({"rounds": [listed(0, {0: -1})]}, "expected what `paramserver model rounds --json` prints"),
         ({"rounds": [listed(0, {0: 1}, [[0, 5]])]}, "where the model has 2; expected the list of this model"),
         ({"rounds": [listed(0, {0: 1}), listed(0, {0: 1})]}, "round 0 is there twice"),
         ({"rounds": [listed(0, {0: 1}, [[0, 2]]), listed(0, {0: 1}, [[1, 1]])]}, "round 0 is there twice"),
