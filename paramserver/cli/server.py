@@ -16,6 +16,7 @@ from pathlib import Path
 
 from paramserver.cli import blas, codes, flags, paths, settings
 from paramserver.cli.flags import Flag, Told
+from paramserver.server import defaults
 
 DESCRIPTION = """\
 Run one server (node) of a cluster. All members must be up for the first start; after that, a majority is enough.
@@ -59,10 +60,8 @@ def _section(title: str, *members: Flag) -> list[Flag]:
 
 
 def _default(flag: Flag) -> str:
-    """The flag's default for `--help`. `NodeConfig` is the only place that declares it."""
-    from paramserver.server.config import NodeConfig
-
-    value = getattr(NodeConfig(node=0), flag.key, None)
+    """The flag's default for `--help`."""
+    value = getattr(defaults, flag.key.upper(), None)
     if not value:
         return ""
     return f"{value}, {value >> 20} MiB" if flag.metavar == "BYTES" and value % 2**20 == 0 else str(value)

@@ -16,8 +16,8 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.raft.config import RaftConfig
 from paramserver.consensus.runtime.options import RuntimeOptions, default_raft
 from paramserver.consensus.storage.options import WalOptions
+from paramserver.server import defaults
 from paramserver.server.catalogue.bootstrap import GROUPS_MAX, NODES_MAX
-from paramserver.server.catalogue.ranks.leases import LEASE_MS
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.tls import Tls
@@ -26,7 +26,7 @@ from paramserver.wire.zones import zone_problems
 LEASE_MS_MIN, LEASE_MS_MAX = 1_000, 3_600_000
 NODE_MAX = 65_535
 TOKEN_CHARACTERS_MAX = 256
-DURABILITY = "fsync"
+DURABILITY = defaults.DURABILITY
 REPLICATED = "replicated"
 SOCKET_PATH_BYTES_MAX = 107
 CALLS_MAX = 6144
@@ -82,52 +82,52 @@ class NodeConfig:
     fault_injection: str = ""
     """Path of a Unix socket on which whoever may open it makes this server's disk, clock, lanes and interpreter fail.
     For tests of the whole system only; refused unless the server binds loopback, and shown in its status."""
-    heartbeat_ms: int = 50
-    election_timeout_ms: int = 300
+    heartbeat_ms: int = defaults.HEARTBEAT_MS
+    election_timeout_ms: int = defaults.ELECTION_TIMEOUT_MS
     """A follower that hears nothing for this long, and a random part of its spread more, campaigns."""
-    prefer_after_ms: int = 5000
+    prefer_after_ms: int = defaults.PREFER_AFTER_MS
     """A leader hands its group to the first of the group's voters when that has been well for this long; 0: never."""
-    lease_ms: int = LEASE_MS
+    lease_ms: int = defaults.LEASE_MS
     """How long a silent worker keeps its rank."""
-    token_trust_ms: int = 300_000
+    token_trust_ms: int = defaults.TOKEN_TRUST_MS
     """How long access tokens hold here without word from group 0's leader, which may have revoked them; 0: for ever."""
     zone: str = ""
     """Where this server stands, for workers that pull from near replicas; empty: nowhere in particular."""
-    durability: str = DURABILITY
+    durability: str = defaults.DURABILITY
     """When an update is acknowledged: `fsync`, once a majority has it on its disks; `replicated`, once a
     majority has written it, which a machine that stops may forget. The same on every node: each judges for itself what
     it may have forgotten, so that a mixture promises as little as its weakest majority."""
-    segment_bytes: int = 64 << 20
+    segment_bytes: int = defaults.SEGMENT_BYTES
     """A segment of the write-ahead log."""
-    snapshot_log_bytes_min: int = 8 << 20
+    snapshot_log_bytes_min: int = defaults.SNAPSHOT_LOG_BYTES_MIN
     """No snapshot before the log since the last one is this long."""
-    snapshot_log_bytes_max: int = RuntimeOptions().snapshot_log_bytes_max
+    snapshot_log_bytes_max: int = defaults.SNAPSHOT_LOG_BYTES_MAX
     """A snapshot when the log since the last one is this long, or as long as the state where that is larger, though it
     be less than eight times the state: so much disk the log of a group takes, and a start reads all of it."""
-    window_blocks: int = LeaderOptions().window_blocks
+    window_blocks: int = defaults.WINDOW_BLOCKS
     """Blocks of a model and group whose sums may be open at once; a rank that is further ahead is held back."""
-    window_bytes: int = LeaderOptions().window_bytes
+    window_bytes: int = defaults.WINDOW_BYTES
     """Contributions in open sums, of all groups and models here."""
-    uncommitted_bytes_max: int = 64 << 20
+    uncommitted_bytes_max: int = defaults.UNCOMMITTED_BYTES_MAX
     """What a group has proposed and not committed; beyond it sums wait. A follower holds as much that is not known
     committed, and FOLLOWER_BEHIND_BYTES more."""
-    stream_window_bytes: int = 4 << 20
+    stream_window_bytes: int = defaults.STREAM_WINDOW_BYTES
     """What may arrive on a stream ahead of being read. A long link carries at most this much a round trip."""
-    streams_max: int = Limits().streams_max
+    streams_max: int = defaults.STREAMS_MAX
     """Push streams of this node."""
-    pulls_max: int = Limits().pulls_max
+    pulls_max: int = defaults.PULLS_MAX
     """Pulls served at a time, waiting ones too."""
-    calls_max: int = Limits().calls_max
+    calls_max: int = defaults.CALLS_MAX
     """Calls and streams of clients served at a time."""
-    connections_max: int = Limits().connections_max
+    connections_max: int = defaults.CONNECTIONS_MAX
     """Connections of clients that are served at a time."""
-    identity_percent: int = Limits().identity_percent
+    identity_percent: int = defaults.IDENTITY_PERCENT
     """Of the four bounds above, for one identity: a token, or else a certificate, or else a host."""
-    pulls_bytes_max: int = Limits().pulls_bytes_max
+    pulls_bytes_max: int = defaults.PULLS_BYTES_MAX
     """Blocks being written to pulls."""
-    replies_bytes_max: int = Limits().replies_bytes_max
+    replies_bytes_max: int = defaults.REPLIES_BYTES_MAX
     """Weights that wait to be written to push streams."""
-    reader_timeout_ms: int = Limits().reader_timeout_ms
+    reader_timeout_ms: int = defaults.READER_TIMEOUT_MS
     """A reader that takes nothing of what waits for it for so long is ended."""
 
     @property

@@ -43,12 +43,13 @@ from paramserver.server.catalogue.placement.observations import NodeClient, Surv
 from paramserver.server.catalogue.placement.planning import Plan
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
-from paramserver.server.catalogue.ranks.leases import LEASE_MS, LeaseClock, LeaseKey
+from paramserver.server.catalogue.ranks.leases import LeaseClock, LeaseKey
 from paramserver.server.catalogue.reconciler import Execute, Report, ShardReconciler
 from paramserver.server.catalogue.rounds.coordinator import Rounds
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied, Session
 from paramserver.server.catalogue.state import AccessToken, Model, ModelId, Node, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
+from paramserver.server.defaults import LEASE_MS
 from paramserver.server.known_answers import CUT
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.protos import View

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import fields
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server import defaults
 from paramserver.wire.errors import Problem
 
 
@@ -12,10 +13,10 @@ from paramserver.wire.errors import Problem
 class LeaderOptions:
     """Every bound has a behaviour at the bound, named with it."""
 
-    window_blocks: int = 16
+    window_blocks: int = defaults.WINDOW_BLOCKS
     """How many blocks of a model and group may have open sums at once (S5 one-block-order). A rank that is further
     ahead is held back at its stream. So open sums take at most window_blocks x block_bytes x ranks."""
-    window_bytes: int = 256 << 20
+    window_bytes: int = defaults.WINDOW_BYTES
     """Contributions in open sums, over all groups and models of the node. At the bound only the lowest open block of
     each model is taken, which the others wait for; the rest is held back at its stream."""
     streams_max: int = 256

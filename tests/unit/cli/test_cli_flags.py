@@ -2,15 +2,14 @@
 
 import argparse
 import re
-from dataclasses import fields
-from functools import partial
+from dataclasses import MISSING, fields
 from pathlib import Path
 
 import pytest
 
 from paramserver.cli import entry, flags, server
 from paramserver.cli.flags import Flag
-from paramserver.server import config
+from paramserver.server import config, defaults
 
 FLAGS = (
     Flag("--node", "which node", flags.integer(1, 65535), metavar="N", required=True),
@@ -147,7 +146,11 @@ def test_names_are_utf_8_whatever_the_locale_is() -> None:
 def test_server_help_has_sections_and_the_defaults_of_the_configuration(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(config, "NodeConfig", partial(config.NodeConfig, lease_ms=4321, segment_bytes=3 << 20))
+    declared = {name.lower(): value for name, value in vars(defaults).items() if not name.startswith("_")}
+    used = {one.name: one.default for one in fields(config.NodeConfig) if one.default and one.default is not MISSING}
+    assert declared == used
+    monkeypatch.setattr(defaults, "LEASE_MS", 4321)
+    monkeypatch.setattr(defaults, "SEGMENT_BYTES", 3 << 20)
     assert entry.run(["server", "--help"]) == 0
     shown = capsys.readouterr().out
     common, security, tuning = (

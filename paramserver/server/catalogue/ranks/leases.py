@@ -14,10 +14,6 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import ExpireLease, PinAdvanced
 from paramserver.server.catalogue.state import Model, ModelId, PinStage
 
-LEASE_MS = 10_000
-"""Default; configurable from 1 s to an hour."""
-
-
 PIN_LIFE_MS = 30 * 60_000
 """A pin ends after this time even if it is renewed, since it costs memory on every replica. When one ends, the
 time of the others begins anew: who saves a whole cluster releases one after the other."""
