@@ -71,14 +71,14 @@ $(JAX_STAMP): tools/jax-requirements.txt
 	@tools/venv.sh $(PYTHON) .venv-jax tools/jax-requirements.txt -r tools/jax-requirements.txt -e .
 
 .PHONY: test-jax
-test-jax: $(JAX_STAMP) ## The adapter for JAX, on real servers, against optax (in .venv-jax; under two minutes)
+test-jax: $(JAX_STAMP) ## The adapters for JAX and Keras, on real servers, against optax (in .venv-jax)
 	@tools/test_jax.sh $(ARGS)
 
 $(TORCH_STAMP): tools/torch-requirements.txt
 	@tools/venv.sh $(PYTHON) .venv-torch tools/torch-requirements.txt -r tools/torch-requirements.txt -e .
 
 .PHONY: test-torch
-test-torch: $(TORCH_STAMP) ## The adapter for PyTorch, on real servers, against torch.optim (in .venv-torch; two minutes)
+test-torch: $(TORCH_STAMP) ## The adapters for PyTorch and Keras, on real servers, against torch.optim (in .venv-torch)
 	@tools/test_torch.sh $(ARGS)
 
 .PHONY: test-frameworks
@@ -148,7 +148,7 @@ bench-faults: install install-peers ## The drill of docs/benchmarks/faults.md fo
 	@tools/bench_faults.sh $(ARGS)
 
 .PHONY: bench-diloco
-bench-diloco: install install-peers install-torchft ## DiLoCo: loss, bytes, kills, thin links, beside torchft; tables and plot (about 20 minutes)
+bench-diloco: install install-peers install-torchft ## DiLoCo: loss, bytes, kills, thin links, beside torchft; tables and plot (about 25 minutes)
 	@tools/bench_diloco.sh $(ARGS)
 
 .PHONY: bench-recipe
