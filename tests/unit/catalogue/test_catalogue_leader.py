@@ -141,6 +141,21 @@ def test_a_model_that_an_older_node_cannot_read_waits_for_its_upgrade() -> None:
     run(story)
 
 
+def test_a_load_has_a_full_lease_after_a_slow_group_has_created_its_shard() -> None:
+    async def story(world: World) -> None:
+        def slowly(group: int, command: Small) -> ShardReply:
+            world.now_ms = 900
+            return world.well(group, command)
+
+        world.answer = slowly
+        model = await world.leader.lifecycle.load_model(world.caller(), SPEC, Loaded(3, ()))
+        world.now_ms = 1800
+        await world.leader.expire_due()
+        assert model.model in world.machine.models
+
+    run(story)
+
+
 def test_a_group_that_does_not_answer_is_asked_again() -> None:
     async def story(world: World) -> None:
         failures = iter([Refusal(Reason.NOT_READY, "no leader"), Refusal(Reason.NOT_LEADER, "not me")])

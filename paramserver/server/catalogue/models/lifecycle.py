@@ -105,8 +105,11 @@ class Lifecycle:
                 raise
             raise self._loaded_by_another(spec.name, refused.answer) from None
         # The caller cannot renew the lease yet, but a retry shows that it is alive.
-        self._leader.renewed(LeaseKey(answer.value, 0, 1, initialization=True))
-        return await self._complete(reconciler, answer.value)
+        lease = LeaseKey(answer.value, 0, 1, initialization=True)
+        self._leader.renewed(lease)
+        model = await self._complete(reconciler, answer.value)
+        self._leader.renewed(lease)  # a slow data group must not use up the time until the caller's first renewal
+        return model
 
     async def delete_model(
         self,
