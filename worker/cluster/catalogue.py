@@ -211,7 +211,7 @@ class Catalogue:
         try:
             now = await self.describe(name)
         except NotFound:
-            return NotFound(f"model {name!r} was deleted", "to go on, create it again, or load a checkpoint")
+            return NotFound(f"model {name!r} was deleted", "create it again, or load a checkpoint")
         if now.generation > model.generation:
             cause = f"model {name!r} is of generation {now.generation}, not {model.generation}"
             return FailedPrecondition(cause, "it was loaded from a checkpoint meanwhile: open it again")

@@ -243,7 +243,7 @@ def _taken_up(session: Session, folders: Collection[bytes], path: Path, renew: b
     known = _written(folders)
     if not known or not session.folders or {folder.hex() for folder in folders} & set(session.folders):
         return replace(session, starts=session.starts + 1, folders=known or session.folders)
-    cause = f"cluster {session.cluster[:12]} was begun anew since session file {path} was written"
+    cause = f"cluster {session.cluster[:12]} was recreated since session file {path} was written"
     if not renew:
         hint = "the models and ranks of before are gone; remove the file to use the cluster as it is now"
         raise SessionFileError(cause, hint)

@@ -144,7 +144,7 @@ def test_a_cluster_begun_anew_is_noticed(tmp_path: Path, caplog: pytest.LogCaptu
     second = SessionFile.open(path, CLUSTER, {two, three})  # a node was replaced
     assert (second.session.client, second.session.starts) == (first.session.client, 2)
     second.close()
-    with pytest.raises(SessionFileError, match=f"cluster {CLUSTER[:12]} was begun anew since session file") as raised:
+    with pytest.raises(SessionFileError, match=f"cluster {CLUSTER[:12]} was recreated since session file") as raised:
         SessionFile.open(path, CLUSTER, {one})
     assert "remove the file" in raised.value.hint
     SessionFile.open(path, CLUSTER).close()  # servers of the release before tell of no folders
