@@ -152,7 +152,7 @@ def test_a_cluster_begun_anew_is_noticed(tmp_path: Path, caplog: pytest.LogCaptu
     renewed = SessionFile.open(path, CLUSTER, {one}, renew=True)
     assert (renewed.session.starts, renewed.session.folders) == (1, (one.hex(),))
     assert renewed.session.client != first.session.client
-    assert "was begun anew" in caplog.text
+    assert "was recreated" in caplog.text
     renewed.close()
 
 
