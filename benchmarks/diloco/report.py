@@ -23,7 +23,7 @@ WORKERS = {"all_four": "Four", "killed": "Four, one killed halfway", "came_and_l
 KINDS = {"single": "Single process", "ddp": "DDP group of two", "fsdp": "FSDP2 group of two"}
 OUTERS = {"nesterov": "Nesterov momentum (default)", "average": "`sgd(1.0)`"}
 SYSTEMS = {"drills": "paramserver", "torchft": "torchft, equal timeouts", "torchft_defaults": "torchft, defaults"}
-FAULTS = {
+FAULT_LABELS = {
     "kill_worker": "Worker killed between exchanges",
     "kill_worker_in_exchange": "Worker killed during an exchange",
     "stop_worker": "Worker stopped for {away_s:g} s",
@@ -129,7 +129,7 @@ def drills(parts: Mapping[str, Part]) -> str:
     """One row per fault and system, followed by each system's settings."""
     rows = [
         [label.format(**parts[name]), system, *cost(row, parts[name]["workers"])]
-        for fault, label in FAULTS.items()
+        for fault, label in FAULT_LABELS.items()
         for name, system in SYSTEMS.items()
         for row in parts[name]["rows"]
         if row["fault"] == fault
