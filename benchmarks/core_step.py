@@ -30,7 +30,7 @@ from benchmarks.common import machine, results
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import AnyMessage, Configuration, HardState, Role, SnapshotMeta
 from paramserver.consensus.core.raft import RaftCore
-from paramserver.consensus.core.raft.config import RaftConfig
+from paramserver.consensus.core.replica.config import RaftConfig
 
 LOADS = ((1, 1, 100), (1, 32, 100), (32, 1, 100), (32, 8, 100), (1, 1, 4096))
 """(entries proposed at a time, rounds on their way, bytes of a command)."""

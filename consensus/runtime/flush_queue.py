@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 
 from paramserver.consensus.core.interface import EntryKind, GroupId
-from paramserver.consensus.core.raft.log import size_of
+from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.storage.interface import GroupAppend
 
 Waiting: TypeAlias = tuple[GroupAppend, Callable[[], None]]

@@ -19,7 +19,7 @@ from paramserver.consensus.core.configuration import decode_configuration
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind, GroupId, Payload, SnapshotMeta
-from paramserver.consensus.core.raft.log import size_of
+from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.runtime.interface import Applied, Lender, StateMachine
 from paramserver.consensus.storage.errors import SnapshotDamaged, UnknownFormat
 from paramserver.consensus.storage.interface import SnapshotStore

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.core.raft.config import RaftConfig
+from paramserver.consensus.core.replica.config import RaftConfig
 
 MIB = 1 << 20
 ENTRY_MEMORY_BYTES = 300

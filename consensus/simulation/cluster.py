@@ -22,7 +22,7 @@ from typing import Protocol
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId, Role
 from paramserver.consensus.core.raft import RaftCore
-from paramserver.consensus.core.raft.config import RaftConfig
+from paramserver.consensus.core.replica.config import RaftConfig
 from paramserver.consensus.runtime.group import GroupHandle
 from paramserver.consensus.runtime.interface import GroupListener, StateMachine
 from paramserver.consensus.runtime.options import RuntimeOptions

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import field, replace
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.core.raft.config import RaftConfig
+from paramserver.consensus.core.replica.config import RaftConfig
 from paramserver.consensus.runtime.options import RuntimeOptions, default_raft
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.server import defaults

@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft.follower import Follower
+from paramserver.consensus.core.replica.follower import Follower
 
 NAME = "ack_before_flush"
 HAZARD = "4: a follower acknowledges before its own write is durable"

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from paramserver.consensus.core.interface import Configuration, ReplicaId
-from paramserver.consensus.core.raft.commit import Commit
+from paramserver.consensus.core.replica.commit import Commit
 
 NAME = "alone_commits_unsynced"
 HAZARD = "8: a one-node cluster acknowledges before the log is synced"

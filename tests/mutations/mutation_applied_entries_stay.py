@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.log import Log
+from paramserver.consensus.core.replica.log import Log
 
 NAME = "applied_entries_stay"
 HAZARD = "27: the log in memory grows to several times the state"

@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft import reconfiguration
+from paramserver.consensus.core.replica import reconfiguration
 
 NAME = "change_before_own_term"
 HAZARD = "18: a configuration change is appended before the leader committed an entry of its own term"

@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft import commit
+from paramserver.consensus.core.replica import commit
 
 NAME = "commit_older_terms"
 HAZARD = "1: entries of an older term are committed by counting replicas (figure 8)"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.durability import Durability
+from paramserver.consensus.core.replica.durability import Durability
 
 NAME = "completions_strand"
 HAZARD = "29: completions out of order strand progress"

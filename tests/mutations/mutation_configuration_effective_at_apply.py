@@ -3,8 +3,8 @@ from collections import defaultdict
 import pytest
 
 from paramserver.consensus.core.interface import Entry
-from paramserver.consensus.core.raft.commit import Commit
-from paramserver.consensus.core.raft.membership import Membership
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.membership import Membership
 
 NAME = "configuration_effective_at_apply"
 HAZARD = "19: a configuration takes effect when its entry is applied, not when it is appended"

@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft.membership import Membership
+from paramserver.consensus.core.replica.membership import Membership
 
 NAME = "configuration_stays_after_truncation"
 HAZARD = "19: a configuration is not rolled back when its entry is truncated"

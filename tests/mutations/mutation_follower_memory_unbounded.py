@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.follower import Follower
+from paramserver.consensus.core.replica.follower import Follower
 
 NAME = "follower_memory_unbounded"
 HAZARD = "27: the memory of a follower whose disk is stuck grows without bound"

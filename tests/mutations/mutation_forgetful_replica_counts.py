@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft.progress import Progress
+from paramserver.consensus.core.replica.progress import Progress
 
 NAME = "forgetful_replica_counts"
 HAZARD = "23: what a replica holds that may forget it again counts for commit and check-quorum (W7 forgetful-replicas)"

@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft.election import Election
+from paramserver.consensus.core.replica.election import Election
 
 NAME = "forgetful_replica_votes"
 HAZARD = "23: a replica whose acknowledged entries are gone helps to elect a leader that lacks them"

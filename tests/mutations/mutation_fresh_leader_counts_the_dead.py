@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.reconfiguration import Reconfiguration
+from paramserver.consensus.core.replica.reconfiguration import Reconfiguration
 
 NAME = "fresh_leader_counts_the_dead"
 HAZARD = "18: a new leader changes members before it knows how the group is"

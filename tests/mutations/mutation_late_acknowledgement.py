@@ -1,7 +1,7 @@
 import pytest
 
 from paramserver.consensus.core.interface import Message
-from paramserver.consensus.core.raft.replication import Replication
+from paramserver.consensus.core.replica.replication import Replication
 
 NAME = "late_acknowledgement"
 HAZARD = "5: late acknowledgements of an earlier term are counted in the new one"

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 import pytest
 
 from paramserver.consensus.core.interface import Configuration, ReplicaId
-from paramserver.consensus.core.raft import commit
-from paramserver.consensus.core.raft.replication import Replication
+from paramserver.consensus.core.replica import commit
+from paramserver.consensus.core.replica.replication import Replication
 
 NAME = "leader_commits_alone"
 HAZARD = "10: quorum arithmetic that commits without a quorum"

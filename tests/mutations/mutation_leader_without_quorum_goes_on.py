@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.replication import Replication
+from paramserver.consensus.core.replica.replication import Replication
 
 NAME = "leader_without_quorum_goes_on"
 HAZARD = "12: a leader without a quorum keeps the belief of those it still reaches alive"

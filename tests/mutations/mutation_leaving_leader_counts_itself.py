@@ -4,7 +4,7 @@ import pytest
 
 from paramserver.consensus.core import quorum
 from paramserver.consensus.core.interface import Configuration, ReplicaId
-from paramserver.consensus.core.raft import commit
+from paramserver.consensus.core.replica import commit
 
 NAME = "leaving_leader_counts_itself"
 HAZARD = "10: an index commits without a quorum, for a leader that is no voter any more counts itself"

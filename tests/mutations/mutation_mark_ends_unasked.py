@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.rejoin import Rejoin
+from paramserver.consensus.core.replica.rejoin import Rejoin
 
 NAME = "mark_ends_unasked"
 HAZARD = "23: a replica that lost everything counts again before any leader told it what it must hold"

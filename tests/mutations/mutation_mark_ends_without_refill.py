@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft.rejoin import Rejoin
+from paramserver.consensus.core.replica.rejoin import Rejoin
 
 NAME = "mark_ends_without_refill"
 HAZARD = "23: a replica that lost entries counts again before it holds all that its leader had (W7 forgetful-replicas)"

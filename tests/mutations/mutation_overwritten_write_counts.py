@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft.log import Log
+from paramserver.consensus.core.replica.log import Log
 
 NAME = "overwritten_write_counts"
 HAZARD = "5: a queued write of an overwritten entry is reported as durable after the entry came back"

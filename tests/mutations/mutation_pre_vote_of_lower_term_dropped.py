@@ -1,7 +1,7 @@
 import pytest
 
 from paramserver.consensus.core.interface import VoteRequest
-from paramserver.consensus.core.raft.election import Election
+from paramserver.consensus.core.replica.election import Election
 
 NAME = "pre_vote_of_lower_term_dropped"
 HAZARD = "11: a pre-vote with a lower term is dropped instead of answered"

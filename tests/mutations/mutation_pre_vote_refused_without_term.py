@@ -1,7 +1,7 @@
 import pytest
 
 from paramserver.consensus.core.interface import VoteRequest
-from paramserver.consensus.core.raft.election import Election
+from paramserver.consensus.core.replica.election import Election
 
 NAME = "pre_vote_refused_without_term"
 HAZARD = "11: a refused pre-vote does not carry the refuser's higher term"

@@ -1,7 +1,7 @@
 import pytest
 
 from paramserver.consensus.core.interface import ReplicaId
-from paramserver.consensus.core.raft.reconfiguration import Reconfiguration
+from paramserver.consensus.core.replica.reconfiguration import Reconfiguration
 
 NAME = "promoted_before_caught_up"
 HAZARD = "21: a replica becomes a voter before it holds what the group needs it for"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.quiescence import Quiescence
+from paramserver.consensus.core.replica.quiescence import Quiescence
 
 NAME = "quiesced_leader_protects_itself"
 HAZARD = "17: a quiesced leader, whose clock stood still, refuses votes"

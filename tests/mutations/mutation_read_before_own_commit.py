@@ -3,7 +3,7 @@
 import pytest
 
 from paramserver.consensus.core.interface import Role
-from paramserver.consensus.core.raft.reads import Reads
+from paramserver.consensus.core.replica.reads import Reads
 
 NAME = "read_before_own_commit"
 HAZARD = "14: ReadIndex answered before the first commit of the own term"

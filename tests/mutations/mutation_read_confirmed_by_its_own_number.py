@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.reads import Reads
+from paramserver.consensus.core.replica.reads import Reads
 
 NAME = "read_confirmed_by_its_own_number"
 HAZARD = "13: reads confirmed by a stale leader because the token came from the client and repeated"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.reads import Reads
+from paramserver.consensus.core.replica.reads import Reads
 
 NAME = "read_rides_on_an_old_round"
 HAZARD = "15: a process paused past the election timeout and resumed answers stale reads"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft import reads
+from paramserver.consensus.core.replica import reads
 
 NAME = "read_token_repeats"
 HAZARD = "13: read-index tokens repeat in a later life of the reader"

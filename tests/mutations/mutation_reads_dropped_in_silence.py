@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.reads import Reads
+from paramserver.consensus.core.replica.reads import Reads
 
 NAME = "reads_dropped_in_silence"
 HAZARD = "28: reads are dropped without an answer"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.progress import Progress
+from paramserver.consensus.core.replica.progress import Progress
 
 NAME = "resend_in_flight"
 HAZARD = "3: the leader resends from acked + 1 while later batches are in flight"

@@ -3,7 +3,7 @@
 import pytest
 
 from paramserver.consensus.core.interface import HeartbeatResponse
-from paramserver.consensus.core.raft.replication import Replication
+from paramserver.consensus.core.replica.replication import Replication
 
 NAME = "reset_follower_waits_for_proposal"
 HAZARD = "26: a leader with a purged log and a reset follower sends nothing until the next proposal"

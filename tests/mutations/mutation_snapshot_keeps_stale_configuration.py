@@ -1,7 +1,7 @@
 import pytest
 
 from paramserver.consensus.core.interface import Configuration
-from paramserver.consensus.core.raft.membership import Membership
+from paramserver.consensus.core.replica.membership import Membership
 
 NAME = "snapshot_keeps_stale_configuration"
 HAZARD = "20: a snapshot install leaves a stale uncommitted configuration behind"

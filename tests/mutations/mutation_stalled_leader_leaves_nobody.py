@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.transfer import Transfer
+from paramserver.consensus.core.replica.transfer import Transfer
 
 NAME = "stalled_leader_leaves_nobody"
 HAZARD = "16: a disk stalls, and the group is left without anybody who could lead"

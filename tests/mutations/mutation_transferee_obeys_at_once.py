@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft import core
+from paramserver.consensus.core.replica import core
 
 NAME = "transferee_obeys_at_once"
 HAZARD = "21: a transferee campaigns before it has flushed the leader's last entry or knows that it is a voter"

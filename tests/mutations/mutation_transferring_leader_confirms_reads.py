@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.transfer import Transfer
+from paramserver.consensus.core.replica.transfer import Transfer
 
 NAME = "transferring_leader_confirms_reads"
 HAZARD = "14: reads answered by the old leader while leadership is being transferred"

@@ -3,7 +3,7 @@ from collections.abc import Sequence
 import pytest
 
 from paramserver.consensus.core.interface import Entry
-from paramserver.consensus.core.raft.log import Log
+from paramserver.consensus.core.replica.log import Log
 
 NAME = "truncate_on_append"
 HAZARD = "2: a follower truncates on every append instead of at a real conflict"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.log import Log
+from paramserver.consensus.core.replica.log import Log
 
 NAME = "uncommitted_forgotten_at_election"
 HAZARD = "27: the uncommitted log grows without bound across term changes"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.core.raft.core import RaftCore
+from paramserver.consensus.core.raft import RaftCore
 
 NAME = "unloaded_before_durable"
 HAZARD = "5: what was only queued to be written is taken for durable, and its payload is dropped"

@@ -1,7 +1,7 @@
 import pytest
 
 from paramserver.consensus.core.interface import Configuration
-from paramserver.consensus.core.raft import reconfiguration
+from paramserver.consensus.core.replica import reconfiguration
 
 NAME = "voters_change_in_one_step"
 HAZARD = "18: several voters change without a joint configuration between, so that two majorities can decide apart"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.consensus.core.raft.durability import Durability
+from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.lab.simulation import run_seed as train_seed

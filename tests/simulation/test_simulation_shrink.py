@@ -6,7 +6,7 @@ from functools import cache
 import pytest
 
 from paramserver.cli import main
-from paramserver.consensus.core.raft.durability import Durability
+from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.simulation.case import draw_case
 from paramserver.consensus.simulation.run import run_case
 from paramserver.consensus.simulation.shrink import likeness, shrink

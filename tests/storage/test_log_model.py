@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from paramserver.consensus.core.interface import HardState, SnapshotMeta
-from paramserver.consensus.core.raft.log import size_of
+from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.options import WalOptions

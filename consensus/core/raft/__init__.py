@@ -1,6 +1,6 @@
-"""The Raft state machine, one concern a file."""
+"""The Raft protocol."""
 
-from paramserver.consensus.core.raft.config import RaftConfig
-from paramserver.consensus.core.raft.core import RaftCore
+from paramserver.consensus.core.replica.config import RaftConfig
+from paramserver.consensus.core.replica.core import RaftCore
 
 __all__ = ["RaftConfig", "RaftCore"]

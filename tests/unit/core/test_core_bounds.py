@@ -8,8 +8,8 @@ import pytest
 from paramserver.consensus.core.errors import Busy
 from paramserver.consensus.core.interface import Entry, SnapshotMeta
 from paramserver.consensus.core.raft import RaftConfig
-from paramserver.consensus.core.raft.log import Log, size_of
-from paramserver.consensus.core.raft.membership import Membership
+from paramserver.consensus.core.replica.log import Log, size_of
+from paramserver.consensus.core.replica.membership import Membership
 from tests.unit.core.harness import THREE, AppendResponse, Cluster, Host, entry, follower, leader, only
 
 SMALL = RaftConfig(

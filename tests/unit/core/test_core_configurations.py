@@ -5,7 +5,7 @@ import pytest
 
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, EntryKind, HardState
-from paramserver.consensus.core.raft.membership import Membership, MemberStatus
+from paramserver.consensus.core.replica.membership import Membership, MemberStatus
 from tests.unit.core.harness import THREE, Disk, Host, configuration_entry, entry, follower, log_of, meta, offer
 
 FOUR = Configuration((1, 2, 3), learners=(4,), next_replica=5)

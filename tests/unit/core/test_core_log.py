@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Entry, SnapshotMeta
-from paramserver.consensus.core.raft.log import Log
-from paramserver.consensus.core.raft.membership import Membership
+from paramserver.consensus.core.replica.log import Log
+from paramserver.consensus.core.replica.membership import Membership
 from tests.unit.core.harness import THREE, entry, log_of, meta
 from tests.unit.seeded import SEEDED
 

@@ -22,7 +22,7 @@ from paramserver.consensus.core.interface import (
     VoteResponse,
 )
 from paramserver.consensus.core.raft import RaftConfig
-from paramserver.consensus.core.raft.stale_messages import INCARNATIONS_MAX
+from paramserver.consensus.core.replica.stale_messages import INCARNATIONS_MAX
 from tests.unit.core.harness import (
     THREE,
     Cluster,

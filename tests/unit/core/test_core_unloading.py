@@ -4,8 +4,8 @@ import pytest
 
 from paramserver.consensus.core.interface import Entry, EntryKind, HardState, SnapshotMeta
 from paramserver.consensus.core.raft import RaftConfig
-from paramserver.consensus.core.raft.log import Log, size_of
-from paramserver.consensus.core.raft.membership import Membership
+from paramserver.consensus.core.replica.log import Log, size_of
+from paramserver.consensus.core.replica.membership import Membership
 from tests.unit.core.harness import (
     THREE,
     AppendRequest,

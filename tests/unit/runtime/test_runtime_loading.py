@@ -9,7 +9,7 @@ from typing import Any
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import AppendRequest, Configuration, Entry, EntryKind, SnapshotMeta
 from paramserver.consensus.core.raft import RaftConfig
-from paramserver.consensus.core.raft.log import size_of
+from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.entry_loader import WAITING_MAX, EntryLoader
 from paramserver.consensus.runtime.machine import MachineHost

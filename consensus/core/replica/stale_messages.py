@@ -22,7 +22,7 @@ from paramserver.consensus.core.interface import (
     VoteRequest,
     VoteResponse,
 )
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.state import ReplicaState
 
 INCARNATIONS_MAX = 2 * MEMBERS_MAX
 """Replicas whose latest incarnation is remembered."""

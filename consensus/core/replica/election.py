@@ -17,9 +17,9 @@ from collections.abc import Callable
 
 from paramserver.consensus.core.interface import Randomness, ReplicaId, Role, VoteRequest, VoteResponse
 from paramserver.consensus.core.quorum import VoteOutcome, election_outcome
-from paramserver.consensus.core.raft.config import TERM_MAX
-from paramserver.consensus.core.raft.durability import Durability
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.config import TERM_MAX
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Election:

@@ -6,9 +6,9 @@ Owns: the few mutable fields that every other file reads; each says which file m
 from __future__ import annotations
 
 from paramserver.consensus.core.interface import GroupId, ReplicaId, Role
-from paramserver.consensus.core.raft.config import RaftConfig
-from paramserver.consensus.core.raft.log import Log
-from paramserver.consensus.core.raft.membership import Membership
+from paramserver.consensus.core.replica.config import RaftConfig
+from paramserver.consensus.core.replica.log import Log
+from paramserver.consensus.core.replica.membership import Membership
 
 
 class ReplicaState:

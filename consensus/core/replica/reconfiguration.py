@@ -16,9 +16,9 @@ from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.configuration import encode_configuration
 from paramserver.consensus.core.errors import MembershipRefused, NotLeader
 from paramserver.consensus.core.interface import Configuration, EntryKind, MembershipChange, Removed, ReplicaId, Role
-from paramserver.consensus.core.raft.commit import Commit
-from paramserver.consensus.core.raft.durability import Durability
-from paramserver.consensus.core.raft.membership_changes import (
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.membership_changes import (
     final_step,
     first_step,
     quorum_problem,
@@ -26,8 +26,8 @@ from paramserver.consensus.core.raft.membership_changes import (
     static_problem,
     target_of,
 )
-from paramserver.consensus.core.raft.replication import Replication
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.replication import Replication
+from paramserver.consensus.core.replica.state import ReplicaState
 
 TOLD_MAX = 1024
 """Removed replicas of which it is remembered when they were last told."""

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, Entry, ReplicaId, SnapshotMeta
 from paramserver.consensus.core.quorum import committed_index
-from paramserver.consensus.core.raft.log import Log
+from paramserver.consensus.core.replica.log import Log
 
 
 def may_commit_by_counting(entry_term: int | None, *, leader_term: int) -> bool:

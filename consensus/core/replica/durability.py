@@ -16,7 +16,7 @@ from collections import deque
 
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import AnyMessage, HardState
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Durability:

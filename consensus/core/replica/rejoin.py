@@ -16,9 +16,9 @@ committed: holding them restores what its acknowledgement promised.
 from __future__ import annotations
 
 from paramserver.consensus.core.interface import RejoinRequest, RejoinResponse, Role
-from paramserver.consensus.core.raft.durability import Durability
-from paramserver.consensus.core.raft.follower import Follower
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.follower import Follower
+from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Rejoin:

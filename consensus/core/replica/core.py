@@ -40,22 +40,22 @@ from paramserver.consensus.core.interface import (
     VoteRequest,
     VoteResponse,
 )
-from paramserver.consensus.core.raft.admission import FROM_REMOVED, refusal
-from paramserver.consensus.core.raft.commit import Commit
-from paramserver.consensus.core.raft.config import RaftConfig
-from paramserver.consensus.core.raft.durability import Durability
-from paramserver.consensus.core.raft.election import Election
-from paramserver.consensus.core.raft.follower import Follower
-from paramserver.consensus.core.raft.log import Log
-from paramserver.consensus.core.raft.membership import Membership
-from paramserver.consensus.core.raft.quiescence import Quiescence
-from paramserver.consensus.core.raft.reads import Reads
-from paramserver.consensus.core.raft.reconfiguration import Reconfiguration
-from paramserver.consensus.core.raft.rejoin import Rejoin
-from paramserver.consensus.core.raft.replication import Replication
-from paramserver.consensus.core.raft.stale_messages import PeerIncarnations, answer_to_earlier_term
-from paramserver.consensus.core.raft.state import ReplicaState
-from paramserver.consensus.core.raft.transfer import Transfer, may_take_over
+from paramserver.consensus.core.replica.admission import FROM_REMOVED, refusal
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.config import RaftConfig
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.election import Election
+from paramserver.consensus.core.replica.follower import Follower
+from paramserver.consensus.core.replica.log import Log
+from paramserver.consensus.core.replica.membership import Membership
+from paramserver.consensus.core.replica.quiescence import Quiescence
+from paramserver.consensus.core.replica.reads import Reads
+from paramserver.consensus.core.replica.reconfiguration import Reconfiguration
+from paramserver.consensus.core.replica.rejoin import Rejoin
+from paramserver.consensus.core.replica.replication import Replication
+from paramserver.consensus.core.replica.stale_messages import PeerIncarnations, answer_to_earlier_term
+from paramserver.consensus.core.replica.state import ReplicaState
+from paramserver.consensus.core.replica.transfer import Transfer, may_take_over
 
 
 class RaftCore:

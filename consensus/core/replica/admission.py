@@ -24,10 +24,10 @@ from paramserver.consensus.core.interface import (
     SnapshotOffer,
     VoteRequest,
 )
-from paramserver.consensus.core.raft.config import INDEX_MAX, TERM_MAX
-from paramserver.consensus.core.raft.log import follow_on
-from paramserver.consensus.core.raft.membership import MemberStatus
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.config import INDEX_MAX, TERM_MAX
+from paramserver.consensus.core.replica.log import follow_on
+from paramserver.consensus.core.replica.membership import MemberStatus
+from paramserver.consensus.core.replica.state import ReplicaState
 
 FROM_REMOVED = "from_removed"
 _OF_A_LEADER_OR_CANDIDATE = (

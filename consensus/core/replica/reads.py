@@ -22,11 +22,11 @@ from __future__ import annotations
 from collections import deque
 
 from paramserver.consensus.core.interface import ReadRequest, ReadResponse, ReadResult, ReplicaId, Role
-from paramserver.consensus.core.raft.commit import Commit
-from paramserver.consensus.core.raft.durability import Durability
-from paramserver.consensus.core.raft.replication import Replication
-from paramserver.consensus.core.raft.state import ReplicaState
-from paramserver.consensus.core.raft.transfer import Transfer
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.replication import Replication
+from paramserver.consensus.core.replica.state import ReplicaState
+from paramserver.consensus.core.replica.transfer import Transfer
 
 PATIENCE_TIMEOUTS = 10
 """Election timeouts after which a read is refused. If the leader is gone, check-quorum or a new leader ends the read

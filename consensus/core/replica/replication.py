@@ -27,11 +27,11 @@ from paramserver.consensus.core.interface import (
     Role,
 )
 from paramserver.consensus.core.quorum import committed_index, has_quorum
-from paramserver.consensus.core.raft.commit import Commit
-from paramserver.consensus.core.raft.durability import Durability
-from paramserver.consensus.core.raft.log import payload_bytes
-from paramserver.consensus.core.raft.progress import Progress, ProgressState
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.log import payload_bytes
+from paramserver.consensus.core.replica.progress import Progress, ProgressState
+from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Replication:

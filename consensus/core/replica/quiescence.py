@@ -34,10 +34,10 @@ from paramserver.consensus.core.interface import (
     VoteRequest,
     VoteResponse,
 )
-from paramserver.consensus.core.raft.commit import Commit
-from paramserver.consensus.core.raft.progress import ProgressState
-from paramserver.consensus.core.raft.replication import Replication
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.progress import ProgressState
+from paramserver.consensus.core.replica.replication import Replication
+from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Quiescence:

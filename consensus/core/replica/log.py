@@ -24,7 +24,7 @@ from operator import attrgetter
 from paramserver.consensus.core.configuration import encode_configuration
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Entry, EntryKind, Payload, SnapshotMeta
-from paramserver.consensus.core.raft.membership import Membership
+from paramserver.consensus.core.replica.membership import Membership
 
 _term = attrgetter("term")
 ENTRIES_MAX = 4096

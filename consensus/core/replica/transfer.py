@@ -17,10 +17,10 @@ from collections.abc import Callable
 from paramserver.consensus.core.errors import Busy, NotLeader, TransferRefused
 from paramserver.consensus.core.interface import CampaignNow, ReplicaId, Role
 from paramserver.consensus.core.quorum import has_quorum
-from paramserver.consensus.core.raft.commit import Commit
-from paramserver.consensus.core.raft.durability import Durability
-from paramserver.consensus.core.raft.replication import Replication
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.replication import Replication
+from paramserver.consensus.core.replica.state import ReplicaState
 
 
 def may_take_over(state: ReplicaState, order: CampaignNow, *, durable_match: int) -> bool:

@@ -19,10 +19,10 @@ from paramserver.consensus.core.interface import (
     HeartbeatResponse,
     SnapshotOffer,
 )
-from paramserver.consensus.core.raft.commit import Commit
-from paramserver.consensus.core.raft.durability import Durability
-from paramserver.consensus.core.raft.log import size_of
-from paramserver.consensus.core.raft.state import ReplicaState
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.log import size_of
+from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Follower:
