@@ -1,6 +1,6 @@
 """How long workers stall when a data group's leader is killed with kill -9, again and again.
 
-    python -m benchmarks.failover --kills 10 --out benchmarks/results/failover.json
+    python -m benchmarks.failover --kills 200 --out benchmarks/results/failover.json
 
 Three servers, two workers that train on digits through the public API, on loopback, fsync on. Each time the leader of
 a data group that holds a part of the model is killed, training goes on without it, and it is brought back and catches
@@ -29,7 +29,7 @@ from paramserver.lab.errors import LabError
 from paramserver.lab.final import find_model
 
 MODEL = "digits"
-STEPS_BETWEEN = 30
+STEPS_BETWEEN = 10
 """Completed steps of every worker before a kill, while the server is down, and after it is back."""
 TIMEOUT_S = 60.0
 
@@ -70,15 +70,16 @@ def measure(kills: int, workers: int, *, links: bool = False) -> tuple[list[dict
             WorkerOptions(rank=rank, ranks=workers, steps=1_000_000, model_name=MODEL, device="numpy")
             for rank in range(workers)
         )
-        until(cluster, STEPS_BETWEEN)
+        progress = Progress(cluster)
+        progress.advance(STEPS_BETWEEN)
         for number in range(kills):
             group, node = victim(cluster, number)
             killed_s = cluster.kill(node)
-            until(cluster, done(cluster) + STEPS_BETWEEN)
+            progress.advance(STEPS_BETWEEN)
             faults.append((group, node, killed_s, time.monotonic()))
             cluster.start_server(node)
             cluster.wait_for(lambda node=node: caught_up(cluster, node), f"node {node} to catch up", TIMEOUT_S, 0.05)
-            until(cluster, done(cluster) + STEPS_BETWEEN)
+            progress.advance(STEPS_BETWEEN)
         some = [records.read(worker.record, rank) for rank, worker in cluster.workers.items()]
     found = [
         {"group": group, "node": node, "stall_ms": round(records.stall_ms(some, killed_s, back_s), 1)}
@@ -109,18 +110,25 @@ def caught_up(cluster: Cluster, node: int) -> bool:
     return True
 
 
-def done(cluster: Cluster) -> int:
-    return min(records.read(worker.record, rank).last_step + 1 for rank, worker in cluster.workers.items())
+class Progress:
+    """Follows the workers' records. It reads only new lines, so that it takes no CPU time from the failover."""
 
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._tails = {rank: records.Tail(worker.record) for rank, worker in cluster.workers.items()}
+        self._steps = dict.fromkeys(self._tails, 0)
 
-def until(cluster: Cluster, step: int) -> None:
-    def there() -> bool:
-        for worker in cluster.workers.values():
+    def advance(self, steps: int) -> None:
+        """Wait until every worker has completed that many more steps."""
+        goal = self._completed() + steps
+        self._cluster.wait_for(lambda: self._completed() >= goal, f"step {goal}", TIMEOUT_S, 0.02)
+
+    def _completed(self) -> int:
+        for rank, worker in self._cluster.workers.items():
             if not worker.running:
                 raise LabError(f"{worker.name} ended with {worker.code}", worker.last_words())
-        return done(cluster) >= step
-
-    cluster.wait_for(there, f"step {step}", TIMEOUT_S, 0.02)
+            self._steps[rank] += sum(isinstance(event, records.Step) for event in self._tails[rank].read())
+        return min(self._steps.values())
 
 
 if __name__ == "__main__":
