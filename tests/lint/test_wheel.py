@@ -14,9 +14,12 @@ from pathlib import Path
 import pytest
 from packaging.requirements import InvalidRequirement, Requirement
 
+from paramserver.wire.kernels.build import binary_name
+
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = {"paramserver": "paramserver", "consensus": "paramserver/consensus", "worker": "paramserver/worker"}
 """In the repository, and in the wheel."""
+SUFFIXES = (".py", ".pyi", ".typed", ".html", ".c", ".h")
 PAGES = (ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md")))
 SOURCES = sorted(path for package in ("paramserver", "worker", "benchmarks") for path in (ROOT / package).rglob("*.py"))
 INSTALL = re.compile(r"pip install +(?:'([^'\n]+)'|\"([^\"\n]+)\"|([^\s`'\"]+))")
@@ -48,7 +51,8 @@ def test_wheel_contents(wheel: zipfile.ZipFile) -> None:
     info = entry_points.split("/")[0]
     shipped = {name for name in names if name.split("/")[0] != info}
     assert {name.split("/")[0] for name in shipped} == {"paramserver"}
-    assert [name for name in shipped if not name.endswith((".py", ".pyi", ".typed", ".html"))] == []
+    assert [name for name in shipped if not name.endswith(SUFFIXES)] == [f"paramserver/wire/kernels/{binary_name()}"]
+    assert "-cp311-abi3-" in (wheel.filename or "")
     assert "paramserver/py.typed" in shipped
     assert any(name.startswith(f"{info}/") and name.endswith("LICENSE") for name in names)
     assert "paramserver = paramserver.cli:main" in commands
@@ -56,7 +60,7 @@ def test_wheel_contents(wheel: zipfile.ZipFile) -> None:
         f"{place}/{path.relative_to(ROOT / folder)}"
         for folder, place in FOLDERS.items()
         for path in (ROOT / folder).rglob("*.*")
-        if path.suffix in (".py", ".pyi", ".typed", ".html")
+        if path.suffix in SUFFIXES
     }
     assert there - shipped == set()
 

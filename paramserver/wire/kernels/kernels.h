@@ -1,0 +1,91 @@
+/* Shared by all C files of the extension. Each NAME.c exports its functions in `PyMethodDef NAME_methods[]`. */
+#pragma once
+
+#define Py_LIMITED_API 0x030B0000
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include <float.h>
+#include <math.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include <string.h>
+
+#if defined(__FAST_MATH__) || (FLT_EVAL_METHOD != 0 && FLT_EVAL_METHOD != 16) || __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
+#error "bit-identical results need IEEE 754 arithmetic on a little-endian CPU"
+#endif
+
+/* Elements of buffers. A payload can start at any address, so these types assume no alignment. */
+typedef float f32 __attribute__((aligned(1), may_alias));
+typedef double f64 __attribute__((aligned(1), may_alias));
+typedef uint16_t u16 __attribute__((aligned(1), may_alias));
+typedef uint32_t u32 __attribute__((aligned(1), may_alias));
+typedef uint64_t u64 __attribute__((aligned(1), may_alias));
+typedef int64_t i64 __attribute__((aligned(1), may_alias));
+
+#define INLINE static inline __attribute__((always_inline))
+
+INLINE uint32_t bits_of(float value) {
+    uint32_t bits;
+    memcpy(&bits, &value, sizeof bits);
+    return bits;
+}
+
+INLINE float float_of(uint32_t bits) {
+    float value;
+    memcpy(&value, &bits, sizeof value);
+    return value;
+}
+
+/* Stored state has one form of NaN, because the sign and payload of a computed NaN depend on the CPU. */
+INLINE float canonical(float value) { return value != value ? float_of(0x7FC00000) : value; }
+
+/* The buffers of one call. Declare them with BUFFERS(name); they are released when the function returns. */
+typedef struct {
+    Py_buffer views[12];
+    int count;
+    bool failed;
+} Buffers;
+
+void release(Buffers *buffers);
+#define BUFFERS(name) __attribute__((cleanup(release))) Buffers name = {.count = 0, .failed = false}
+
+enum { READ = PyBUF_SIMPLE, WRITE = PyBUF_WRITABLE };
+enum { ANY = -1 };
+
+/* The memory of a contiguous buffer with exactly `*items` items of `item_bytes` each. If `*items` is ANY, it is set.
+ * On failure this sets an exception and `buffers->failed`, and later calls do nothing, so check once after the last. */
+void *borrow(Buffers *buffers, PyObject *object, int access, Py_ssize_t item_bytes, Py_ssize_t *items);
+
+/* VECTORIZED(type, name, (parameters), (arguments)) { body } defines a function that is compiled once per instruction
+ * set and runs the selected one. Functions that the body calls must be INLINE. */
+enum { BASELINE, AVX2, AVX512 };
+extern int instruction_set;
+
+#ifdef __x86_64__
+#define TARGET_AVX2 __attribute__((target("avx2")))
+#define TARGET_AVX512 __attribute__((target("avx512f,avx512bw,avx512dq,avx512vl")))
+#define VECTORIZED(type, name, parameters, arguments)                                                                  \
+    INLINE type name##_body parameters;                                                                                \
+    TARGET_AVX2 static type name##_avx2 parameters { return name##_body arguments; }                                   \
+    TARGET_AVX512 static type name##_avx512 parameters { return name##_body arguments; }                               \
+    static type name parameters {                                                                                      \
+        if (instruction_set == AVX512) return name##_avx512 arguments;                                                 \
+        if (instruction_set == AVX2) return name##_avx2 arguments;                                                     \
+        return name##_body arguments;                                                                                  \
+    }                                                                                                                  \
+    INLINE type name##_body parameters
+#else
+#define VECTORIZED(type, name, parameters, arguments) static type name parameters
+#endif
+
+/* Precedes a loop whose iterations are independent. An output may be an input, but must not overlap one partly. */
+#define INDEPENDENT _Pragma("omp simd")
+
+/* Releases the GIL around a statement that handles `bytes` bytes. Taking the GIL back can cost more than a short loop. */
+#define WITHOUT_GIL(bytes, ...)                                                                                        \
+    do {                                                                                                               \
+        PyThreadState *thread = (bytes) >= 32768 ? PyEval_SaveThread() : NULL;                                         \
+        __VA_ARGS__;                                                                                                   \
+        if (thread) PyEval_RestoreThread(thread);                                                                      \
+    } while (0)
