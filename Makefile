@@ -26,6 +26,13 @@ help: ## What there is to make
 .PHONY: install
 install: $(STAMP) ## Set up .venv with all that demo, tests and benchmarks need
 
+# All environments share one binary in the source tree. A failed build prints a warning, and NumPy is used instead.
+.PHONY: kernels
+kernels: ## Build the C extension in place if its sources have changed
+	@$(PYTHON) paramserver/wire/kernels/build.py || true
+
+$(STAMP) $(PEERS_STAMP) $(TORCHFT_STAMP) $(JAX_STAMP) $(GPU_STAMP) $(TORCH_STAMP) $(LLM_STAMP): | kernels
+
 # pip would spend half its time compiling modules that nothing imports. The import compiles what servers and workers need.
 $(STAMP): pyproject.toml
 	@tools/venv.sh $(PYTHON) .venv pyproject.toml --no-compile -e '.[dev]'
@@ -162,4 +169,5 @@ bench-check: install ## Whether a ratio of the stored results fell by more than 
 .PHONY: clean
 clean: ## Remove environments, caches and build outputs
 	rm -rf .venv .venv-* build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -f paramserver/wire/kernels/*.so
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
