@@ -1,0 +1,241 @@
+"""Several hosts on one Linux machine: a network namespace each, joined by a switch over links that can be impaired.
+
+    with Hosts(3, mbit=100) as hosts:
+        server = Child("server", hosts.command(0, [sys.executable, "-m", "paramserver", "server", ...]), log)
+        hosts.cut(0, 1)
+
+Invariants: the machine's own network is never changed; the namespaces have no names, so the kernel removes them when
+this process and its children have ended, however they end. Must not know: what runs on the hosts.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Self
+
+from paramserver.lab.errors import LabError
+
+HOSTS_MAX = 250
+INTERFACE = "eth0"
+SUBNET = "10.213.0"
+SWITCH_ADDRESS = f"{SUBNET}.254"
+BURST_BYTES = 128 << 10
+"""What a limited link lets through at once after a pause: two of the largest packets that TCP hands to a device."""
+QUEUE_MS = 50
+"""A limited link drops a packet that would wait longer."""
+_CLONE_NEWNET = 0x40000000
+_PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
+
+
+class HostsUnavailable(LabError):
+    """This machine or this user cannot create hosts."""
+
+
+def unavailable() -> HostsUnavailable | None:
+    """Why `Hosts` cannot be created here, or None if they can."""
+    try:
+        for tool in _PACKAGES:
+            _path(tool)
+        os.close(_new_namespace())
+    except HostsUnavailable as error:
+        return error
+    return None
+
+
+class Hosts:
+    """Hosts 0 to `count - 1`, each with one full-duplex link to the switch. The links add no delay.
+
+    Args:
+        count: The number of hosts.
+        mbit: The rate of each link in each direction, in Mbit/s. None: unlimited.
+        congestion: The hosts' TCP congestion control, such as "cubic". None: the machine's default.
+
+    Raises:
+        HostsUnavailable: A privilege, a tool or a kernel feature is missing.
+    """
+
+    def __init__(self, count: int, *, mbit: float | None = None, congestion: str | None = None) -> None:
+        if not 1 <= count <= HOSTS_MAX:
+            raise ValueError(f"count is {count}; expected 1 to {HOSTS_MAX}")
+        if (problem := unavailable()) is not None:
+            raise problem
+        self.count = count
+        self._namespaces: list[int] = []
+        """A descriptor for each host, then the switch's."""
+        self._limited: set[int] = set()
+        self._cuts: set[tuple[int, int]] = set()
+        self._losses: dict[int, float] = {}
+        try:
+            for _ in range(count + 1):
+                self._namespaces.append(_new_namespace())
+            self._connect(congestion)
+            for host in range(count):
+                self.limit(host, mbit)
+        except BaseException:
+            self.close()
+            raise
+
+    def _connect(self, congestion: str | None) -> None:
+        lines = ["link set lo up", "link add switch up type bridge", f"addr add {SWITCH_ADDRESS}/24 dev switch"]
+        for host in range(self.count):
+            lines.append(f"link add port{host} type veth peer name {INTERFACE} netns {self._file(host)}")
+            lines.append(f"link set port{host} master switch up")
+        self._run(None, "ip", "-batch", "-", lines=lines)
+        for host in range(self.count):
+            lines = ["link set lo up", f"addr add {self.address(host)}/24 dev {INTERFACE}", f"link set {INTERFACE} up"]
+            if congestion is not None:
+                lines.append(f"route replace {SUBNET}.0/24 dev {INTERFACE} congctl {congestion}")
+            self._run(host, "ip", "-batch", "-", lines=lines)
+
+    # --- using the hosts
+
+    def address(self, host: int) -> str:
+        """The host's IP address. It is not loopback, so a server needs TLS or `--allow-remote`."""
+        return f"{SUBNET}.{host + 1}"
+
+    def command(self, host: int | None, command: Sequence[str]) -> list[str]:
+        """A command that runs this one on the host, under the same process id. None: on the switch, which reaches every
+        host and is never cut off."""
+        return [_path("nsenter"), f"--net={self._file(host)}", "--", *command]
+
+    @contextmanager
+    def entered(self, host: int | None = None) -> Iterator[None]:
+        """Move the calling thread to the host (None: the switch) meanwhile. Sockets, threads and processes that it
+        creates stay there. gRPC connects on its own threads, so enter before this process first uses gRPC."""
+        home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+        try:
+            _call("setns", self._namespace(host), _CLONE_NEWNET)
+            try:
+                yield
+            finally:
+                _call("setns", home, _CLONE_NEWNET)
+        finally:
+            os.close(home)
+
+    def traffic(self, host: int) -> tuple[int, int]:
+        """The bytes that the host has sent and received so far."""
+        with self.entered(host), open("/proc/thread-self/net/dev") as file:
+            counts = next(line for line in file if f"{INTERFACE}:" in line).partition(":")[2].split()
+        return int(counts[8]), int(counts[0])
+
+    # --- impairing the links
+
+    def limit(self, host: int, mbit: float | None) -> None:
+        """Set the rate of the host's link in each direction. None: unlimited."""
+        shape = f"tbf rate {mbit}mbit burst {BURST_BYTES} latency {QUEUE_MS}ms"
+        for where, device in ((host, INTERFACE), (None, f"port{host}")):
+            if mbit is not None:
+                self._run(where, "tc", "qdisc", "replace", "dev", device, "root", *shape.split())
+            elif host in self._limited:
+                self._run(where, "tc", "qdisc", "del", "dev", device, "root")
+        (self._limited.discard if mbit is None else self._limited.add)(host)
+
+    def cut(self, source: int, target: int) -> None:
+        """Silently drop every packet from `source` to `target`. The other direction stays open."""
+        self._cuts.add((source, target))
+        self._filter(target)
+
+    def isolate(self, host: int) -> None:
+        """Cut both directions between the host and every other host."""
+        others = set(range(self.count)) - {host}
+        self._cuts |= {(host, other) for other in others} | {(other, host) for other in others}
+        for target in range(self.count):
+            self._filter(target)
+
+    def lose(self, host: int, share: float) -> None:
+        """Drop this share of the packets that reach the host, at random."""
+        if not 0 <= share < 1:
+            raise ValueError(f"share is {share}; expected at least 0 and less than 1")
+        if not self._losses:
+            # Otherwise up to 44 TCP segments cross the switch as one packet, and would be lost together.
+            for sender in range(self.count):
+                self._run(sender, "ip", "link", "set", INTERFACE, "gso_max_segs", "1")
+        self._losses[host] = share
+        self._filter(host)
+
+    def heal(self) -> None:
+        """End all cuts and losses. Rates stay as they are."""
+        affected = {target for _, target in self._cuts} | set(self._losses)
+        self._cuts.clear()
+        self._losses = dict.fromkeys(self._losses, 0.0)
+        for host in affected:
+            self._filter(host)
+
+    def _filter(self, host: int) -> None:
+        """Replace the host's rules atomically. They drop on arrival, because a sender would be told of its own drop."""
+        rules = [f"ip saddr {self.address(source)} drop" for source, target in sorted(self._cuts) if target == host]
+        if millionths := round(self._losses.get(host, 0) * 1e6):
+            rules.append(f"iifname {INTERFACE} numgen random mod 1000000 < {millionths} drop")
+        table = ["table ip faults {", "chain input {", "type filter hook input priority 0;", *rules, "}", "}"]
+        self._run(host, "nft", "-f", "-", lines=["flush ruleset", *table])
+
+    # --- plumbing
+
+    def _namespace(self, host: int | None) -> int:
+        if host is not None and not 0 <= host < self.count:
+            raise ValueError(f"host is {host}; expected 0 to {self.count - 1}")
+        return self._namespaces[self.count if host is None else host]
+
+    def _file(self, host: int | None) -> str:
+        return f"/proc/{os.getpid()}/fd/{self._namespace(host)}"
+
+    def _run(self, host: int | None, tool: str, *words: str, lines: Sequence[str] = ()) -> None:
+        text = "".join(f"{line}\n" for line in lines)
+        command = self.command(host, [_path(tool), *words])
+        done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise HostsUnavailable(
+                f"`{tool} {' '.join(words)}` failed: {' '.join(done.stderr.split())}",
+                "the kernel needs veth, bridge, tbf, nftables and the chosen congestion control",
+            )
+
+    def close(self) -> None:
+        """Release the namespaces. Each disappears when the last process in it has ended."""
+        while self._namespaces:
+            os.close(self._namespaces.pop())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _path(tool: str) -> str:
+    found = shutil.which(tool) or shutil.which(tool, path="/usr/sbin:/sbin")
+    if found is None:
+        raise HostsUnavailable(f"`{tool}` is not installed", f"install {_PACKAGES[tool]}")
+    return found
+
+
+def _call(name: str, *arguments: int) -> None:
+    """`os.unshare` and `os.setns` need Python 3.12."""
+    function: Callable[..., int] = getattr(ctypes.CDLL(None, use_errno=True), name)
+    if function(*arguments):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _new_namespace() -> int:
+    """A descriptor that keeps a new network namespace alive."""
+
+    def create() -> int:
+        _call("unshare", _CLONE_NEWNET)
+        return os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+
+    if sys.platform != "linux":
+        raise HostsUnavailable("network namespaces exist only on Linux", "use a Linux machine or virtual machine")
+    try:
+        with ThreadPoolExecutor(1) as thread:  # The thread moves into the namespace, and then ends.
+            return thread.submit(create).result()
+    except OSError as error:
+        raise HostsUnavailable(
+            f"cannot create a network namespace: {error.strerror}",
+            "run as root, or in a container with CAP_SYS_ADMIN and CAP_NET_ADMIN",
+        ) from None
