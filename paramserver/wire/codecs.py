@@ -14,14 +14,17 @@ not know: what the floats mean, blocks, frames.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.wire import kernels
+from paramserver.wire.checksum import crc32c
 from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.spec import BLOCK_BYTES_MAX, GradientCodec
@@ -154,6 +157,10 @@ SCHEMES = {
 """Every codec but FP32, which is the floats as they are."""
 LARGEST = {Codec.FP32: float.fromhex("0x1.fffffep+127"), **{codec: one.largest for codec, one in SCHEMES.items()}}
 """The largest number that a codec can write."""
+_COMPILED = frozenset({Codec.FP32, Codec.BF16, Codec.FP16})
+"""The codecs that the C extension knows."""
+_NAN = np.frombuffer(b"\x00\x00\xc0\x7f", FLOAT)[0]
+"""The one form of NaN in stored state: quiet, positive, no payload."""
 _ITEM_BYTES = {Codec.FP32: FLOAT.itemsize, **dict.fromkeys(SCHEMES, _SHORT.itemsize)}
 
 
@@ -212,6 +219,9 @@ def encode(codec: Codec, values: Flat, out: npt.NDArray[np.uint8] | None = None)
     if out is None:
         out = np.empty(payload_bytes(codec, values.size), np.uint8)
     shorts: Shorts = out.view(_SHORT)
+    if compiled(Encoded(codec, shorts)):
+        kernels.native.encode(codec, values, shorts)
+        return out.data
     with np.errstate(all="ignore"):
         for start in range(0, values.size, PIECE_ELEMENTS):
             piece, to = values[start : start + PIECE_ELEMENTS], shorts[start : start + PIECE_ELEMENTS]
@@ -256,6 +266,24 @@ Values: TypeAlias = "Flat | Encoded"
 """A block of floats (elements,), decoded or not."""
 
 
+def compiled(*blocks: Values) -> bool:
+    """Whether the C extension is loaded and can work on all of these blocks."""
+    if kernels.native is None:
+        return False
+    for block in blocks:
+        if isinstance(block, Encoded):
+            if block.codec not in _COMPILED or not block.shorts.flags.c_contiguous:
+                return False
+        elif block.dtype != FLOAT or not block.flags.c_contiguous:
+            return False
+    return True
+
+
+def raw(values: Values) -> tuple[Codec, Flat | Shorts]:
+    """The codec and the array of a block, as the C extension takes them."""
+    return (values.codec, values.shorts) if isinstance(values, Encoded) else (Codec.FP32, values)
+
+
 def piece(values: Values, part: slice, scratch: Flat) -> Flat:
     """Some elements, at most PIECE_ELEMENTS: a view, or decoded into the beginning of `scratch`."""
     if not isinstance(values, Encoded):
@@ -275,6 +303,9 @@ def floats(values: Values, out: Flat | None = None) -> Flat:
         return out
     if out is None:
         out = np.empty(values.size, FLOAT)
+    if compiled(values, out):
+        kernels.native.decode(values.codec, values.shorts, out)
+        return out
     decode_piece = SCHEMES[values.codec].decode
     with np.errstate(all="ignore"):
         for start in range(0, values.size, PIECE_ELEMENTS):
@@ -282,23 +313,49 @@ def floats(values: Values, out: Flat | None = None) -> Flat:
     return out
 
 
-def add(left: Values, right: Values, out: Flat) -> None:
-    """left + right, element by element, in fp32. `out` may be one of them."""
-    if not isinstance(left, Encoded) and not isinstance(right, Encoded):
-        np.add(left, right, out=out)
-        return
+class Scan(NamedTuple):
+    """What the C extension found out about a block in passing. The defaults mean that nothing is known."""
+
+    peak: float = math.nan
+    """The largest magnitude, or NaN if any element is NaN."""
+    crc: int | None = None
+
+
+def add(left: Values, right: Values, out: Flat, *, checksum: bool = False) -> Scan:
+    """left + right, element by element, in fp32. `out` may be one of them. `checksum` asks for the CRC32C of `out`."""
+    if compiled(left, right, out):
+        return Scan(*kernels.native.add(*raw(left), *raw(right), out, checksum))
     one, other = _scratch.floats
     with np.errstate(all="ignore"):
         for start in range(0, out.size, PIECE_ELEMENTS):
             part = slice(start, start + PIECE_ELEMENTS)
             np.add(piece(left, part, one), piece(right, part, other), out=out[part])
+            canonicalise(out[part])
+    return Scan()
+
+
+def scan(codec: int, payload: bytes | memoryview) -> tuple[int, bool]:
+    """The CRC32C of a payload of any size and codec, and whether its values are already known to be finite."""
+    peak, crc = Scan()
+    if kernels.native is not None and codec in _COMPILED and len(payload) % _ITEM_BYTES[Codec(codec)] == 0:
+        peak, crc = kernels.native.scan(codec, payload, True)
+    return crc32c(payload) if crc is None else crc, math.isfinite(peak)
 
 
 # --- what is not finite ---------------------------------------------------------------------------------------------
 
 
+def canonicalise(values: Flat) -> None:
+    """Give every NaN its one form, in place. What x * NaN looks like differs between processors."""
+    # Only looked for, so a reduction may do: the largest is NaN if any is. It takes half the time of a mask.
+    if values.size and np.isnan(np.maximum.reduce(values)):
+        values[np.isnan(values)] = _NAN
+
+
 def finite(values: Values) -> bool:
     """No element is NaN or infinite."""
+    if compiled(values):
+        return math.isfinite(kernels.native.scan(*raw(values), False)[0])
     if not isinstance(values, Encoded):
         # `max` and `min`, or a sum, are no faster; one pass together with the CRC and the copy saves a tenth at most.
         return bool(np.isfinite(values).all())
@@ -317,9 +374,12 @@ def first_non_finite(values: Values) -> int:
     return int(np.argmin(np.isfinite(floats(values))))
 
 
-def first_beyond(codec: Codec | GradientCodec, values: Flat) -> int | None:
-    """The first element that would not be finite when it was encoded: NaN, infinite, or beyond the codec's range."""
+def first_beyond(codec: Codec | GradientCodec, values: Flat, peak: float = math.nan) -> int | None:
+    """The first element that would not be finite when it was encoded: NaN, infinite, or beyond the codec's range.
+    `peak` is the largest magnitude, if it is known."""
     limit = SCHEMES[codec].infinite_from if isinstance(codec, Codec) and codec in SCHEMES else np.inf
+    if peak < limit or (compiled(values) and kernels.native.scan(Codec.FP32, values, False)[0] < limit):
+        return None
     with np.errstate(all="ignore"):
         for start in range(0, values.size, PIECE_ELEMENTS):
             part = values[start : start + PIECE_ELEMENTS]

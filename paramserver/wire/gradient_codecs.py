@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from paramserver.wire import codecs
+from paramserver.wire import codecs, kernels
 from paramserver.wire.codecs import Values
 from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.layout import FLOAT, Flat
@@ -84,7 +84,9 @@ def encode(codec: PushCodec, values: Flat) -> memoryview:
         return codecs.encode(codec, values)
     out = np.empty(payload_bytes(codec, values.size), np.uint8)
     with np.errstate(all="ignore"):
-        if codec is GradientCodec.INT8:
+        if codec is GradientCodec.INT8 and codecs.compiled(values):
+            kernels.native.encode_int8(values, out)
+        elif codec is GradientCodec.INT8:
             scales, shorts = _int8_parts(out, values.size)
             for groups, rows in _groups(values.size):
                 _encode_int8(values[rows].reshape(groups.stop - groups.start, -1), scales[groups], shorts[rows])
@@ -106,6 +108,9 @@ def received(codec: PushCodec, payload: bytes | memoryview, elements: int) -> Va
     if codec is GradientCodec.TOPK:
         return _decode_topk(came.view(_SHORT).reshape(-1, 2), elements)
     out = np.empty(elements, FLOAT)
+    if codecs.compiled(out):
+        kernels.native.decode_int8(out, came)
+        return out
     scales, shorts = _int8_parts(came, elements)
     with np.errstate(all="ignore"):
         for groups, rows in _groups(elements):
@@ -134,6 +139,7 @@ def _int8_parts(payload: Array, elements: int) -> tuple[Array, Array]:
 def _encode_int8(rows: Array, scales: Array, out: Array) -> None:
     """A group with a value that is not finite is NaN as a whole."""
     np.divide(np.maximum(rows.max(axis=1), -rows.min(axis=1)), np.float32(LARGEST_BYTE), out=scales)
+    np.abs(scales, out=scales)  # the maximum of 0.0 and -0.0 depends on the CPU
     lost = ~np.isfinite(scales)
     np.minimum(scales, LARGEST_SCALE, out=scales)
     scales[lost] = np.nan

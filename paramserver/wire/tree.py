@@ -67,12 +67,14 @@ class _Partial:
 class TreeSum:
     """The open sum of one block: at most ceil(ranks / 2) given buffers and as many partial sums are held."""
 
-    __slots__ = ("_nodes", "_partials", "_root")
+    __slots__ = ("_nodes", "_partials", "_root", "scan")
 
     def __init__(self, ranks: int) -> None:
         self._nodes = tree(ranks)
         self._partials: dict[int, _Partial] = {}
         self._root: Flat | None = None
+        self.scan = codecs.Scan()
+        """What the last addition found out about the complete sum."""
 
     def add(self, rank: int, values: Values | None, out: Flat | None = None) -> bool:
         """Take the contribution of a rank, None for an empty one; True when every rank's is in. A rank's second
@@ -128,7 +130,9 @@ class TreeSum:
             target = right.owned
         else:
             target = np.empty(left.values.size, FLOAT)
-        codecs.add(left.values, right.values, target)
+        scan = codecs.add(left.values, right.values, target, checksum=final)
+        if final:
+            self.scan = scan
         return _Partial(target, owned=target)
 
     def _leaves(self) -> int:

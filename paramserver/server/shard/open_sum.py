@@ -31,6 +31,7 @@ from paramserver.wire.codecs import (
     first_beyond,
     first_non_finite,
     floats,
+    scan,
 )
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import NO_NORM, SKIPPED, PushFrame, PushKind
@@ -139,16 +140,20 @@ class OpenSum:
         if self._tree.empty:
             return self._command(PushKind.EMPTY)
         self._tree.finish(out)
-        self._tree = None
-        if self._beyond(out):
+        (peak, crc), self._tree = self._tree.scan, None
+        if self._beyond(out, peak):
             return SumFailure(None, self._out_of_range(out))
         if self._codec is not Codec.FP32:
             encode(self._codec, out, place)
         # The sum of one rank is what it sent, so its CRC is known.
-        same = self._ranks == 1 and frame.codec is self._codec is Codec.FP32 and self._info.weight_of(rank) == 1
-        same = same and len(buffer) == HEADER_BYTES + len(place)
+        if self._ranks == 1 and frame.codec is Codec.FP32 and self._info.weight_of(rank) == 1:
+            crc = frame.crc
+        if self._codec is not Codec.FP32:
+            crc = None
+        elif crc is not None:
+            crc = crc32c(buffer.data[HEADER_BYTES + len(place) :], crc)  # continued over the trailer
         norm = norm_of(out) / self._info.divisor if self._clips else 0.0
-        return self._command(PushKind.GRADIENT, buffer, frame.crc if same else None, norm)
+        return self._command(PushKind.GRADIENT, buffer, crc, norm)
 
     def _take_buffers(self, rank: int, frame: PushFrame, values: Values | None, last: bool) -> Summed | None:
         """In steps the lowest rank's values count, as rank 0's do in DistributedDataParallel. In rounds all do."""
@@ -176,17 +181,18 @@ class OpenSum:
     def _grouped(self) -> Grouped | None:
         return Grouped(self._plan, max(self._absent, 0)) if self._info.create.spec.param_groups else None
 
-    def _beyond(self, total: Flat) -> bool:
+    def _beyond(self, total: Flat, peak: float) -> bool:
         """Whether the sum must be finite, and is not, or would not be in the log's codec."""
         if self._allowed or (self._info.count == 1 and self._codec is Codec.FP32):
             return False
-        return first_beyond(self._codec, total) is not None
+        return first_beyond(self._codec, total, peak) is not None
 
     def _checked(self, rank: int, frame: PushFrame) -> Values | None:
         if frame.kind is not PushKind.GRADIENT or not self._info.weight_of(rank):
             return None
         # The CRC covers the whole way from the worker's memory; TCP's checksum is weak.
-        if (found := crc32c(frame.payload)) != frame.crc:
+        found, known_finite = scan(frame.codec, frame.payload)
+        if found != frame.crc:
             raise Refusal(
                 Reason.CHECKSUM,
                 f"block {frame.block} of step {frame.step}: the payload's CRC32C is {found:#010x}, "
@@ -197,7 +203,7 @@ class OpenSum:
                 rank=rank,
             )
         values = received(frame.codec, frame.payload, self._elements)
-        if not self._allowed and not finite(values):
+        if not (self._allowed or known_finite or finite(values)):
             raise self._non_finite(floats(values), first_non_finite(values), f"rank {rank}", rank)
         return values
 

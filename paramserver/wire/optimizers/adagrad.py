@@ -20,6 +20,7 @@ from paramserver.wire.optimizers.interface import (
     Update,
     canonicalise,
     decimal,
+    fused,
     mean,
     scratch,
 )
@@ -62,6 +63,8 @@ class Adagrad(OptimizerSpec):
         stride = np.float32(rate / (1.0 + updates * self.lr_decay))
         decay, epsilon = np.float32(self.weight_decay), np.float32(self.epsilon)
         initial = np.float32(self.initial_accumulator_value)
+        if fused("adagrad", update, decay, stride, initial, epsilon):
+            return (updates + 1.0,)
         for start in range(0, update.out.size, CHUNK_ELEMENTS):
             part = slice(start, start + CHUNK_ELEMENTS)
             weights, out = update.weights[part], update.out[part]

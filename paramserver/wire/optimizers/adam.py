@@ -22,6 +22,7 @@ from paramserver.wire.optimizers.interface import (
     Update,
     canonicalise,
     decimal,
+    fused,
     mean,
     scratch,
 )
@@ -77,6 +78,8 @@ class Adam(OptimizerSpec):
         correction = np.float32(math.sqrt(1.0 - power2))
         beta2, keep1, keep2 = np.float32(self.beta2), np.float32(1.0 - self.beta1), np.float32(1.0 - self.beta2)
         epsilon = np.float32(self.epsilon)
+        if fused("adam", update, decay, stride, keep1, beta2, keep2, correction, epsilon, kept):
+            return power1, power2
         for start in range(0, update.out.size, CHUNK_ELEMENTS):
             part = slice(start, start + CHUNK_ELEMENTS)
             weights, out = update.weights[part], update.out[part]

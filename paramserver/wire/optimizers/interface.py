@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias
 
 import numpy as np
 
-from paramserver.wire import codecs
+from paramserver.wire import codecs, kernels
 from paramserver.wire.codecs import Values
+from paramserver.wire.codecs import canonicalise as canonicalise
 from paramserver.wire.errors import Problem
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.spec import float32
@@ -194,15 +195,13 @@ def scratch(elements: int) -> tuple[Flat, Flat]:
     return first[:elements], second[:elements]
 
 
-_NAN = np.frombuffer(b"\x00\x00\xc0\x7f", FLOAT)[0]
-"""The one form of NaN in stored state: quiet, positive, no payload."""
-
-
-def canonicalise(values: Flat) -> None:
-    """Give every NaN its one form, in place. What x * NaN looks like differs between processors."""
-    # Only looked for, so a reduction may do: the largest is NaN if any is. It takes half the time of a mask.
-    if values.size and np.isnan(np.maximum.reduce(values)):
-        values[np.isnan(values)] = _NAN
+def fused(loop: str, update: Update, decay: np.float32, rate: np.float32, *numbers: np.float32 | bool) -> bool:
+    """Run the update as that loop of `kernels/optimizers.c`. Returns False, with nothing done, if NumPy must do it."""
+    if not codecs.compiled(update.gradient, update.weights, update.out, *update.slots, *update.slots_out):
+        return False
+    arrays = (*codecs.raw(update.gradient), update.weights, update.slots, update.out, update.slots_out)
+    kernels.native.update(loop, (update.count, decay, rate, *numbers), *arrays)
+    return True
 
 
 def mean(gradient: Flat, count: float, weights: Flat, weight_decay: np.float32, scratch: Flat, spare: Flat) -> Flat:

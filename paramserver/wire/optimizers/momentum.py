@@ -17,6 +17,7 @@ from paramserver.wire.optimizers.interface import (
     Update,
     canonicalise,
     decimal,
+    fused,
     mean,
     scratch,
 )
@@ -51,6 +52,8 @@ class Momentum(OptimizerSpec):
     def update(self, update: Update) -> tuple[float, ...]:
         rate = np.float32(self.learning_rate if update.learning_rate is None else update.learning_rate)
         momentum, decay = np.float32(self.momentum), np.float32(self.weight_decay)
+        if fused("momentum", update, decay, rate, momentum, self.nesterov):
+            return ()
         for start in range(0, update.out.size, CHUNK_ELEMENTS):
             part = slice(start, start + CHUNK_ELEMENTS)
             weights, out = update.weights[part], update.out[part]

@@ -17,6 +17,7 @@ from paramserver.wire.optimizers.interface import (
     Update,
     canonicalise,
     decimal,
+    fused,
     mean,
     scratch,
 )
@@ -58,6 +59,8 @@ class RMSprop(OptimizerSpec):
         rate = np.float32(self.learning_rate if update.learning_rate is None else update.learning_rate)
         alpha, share = np.float32(self.alpha), np.float32(1.0 - self.alpha)
         decay, epsilon, momentum = np.float32(self.weight_decay), np.float32(self.epsilon), np.float32(self.momentum)
+        if fused("rmsprop", update, decay, rate, alpha, share, epsilon, momentum):
+            return ()
         for start in range(0, update.out.size, CHUNK_ELEMENTS):
             part = slice(start, start + CHUNK_ELEMENTS)
             weights, out = update.weights[part], update.out[part]

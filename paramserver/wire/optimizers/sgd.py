@@ -16,6 +16,7 @@ from paramserver.wire.optimizers.interface import (
     Update,
     canonicalise,
     decimal,
+    fused,
     mean,
     scratch,
 )
@@ -42,6 +43,8 @@ class Sgd(OptimizerSpec):
     def update(self, update: Update) -> tuple[float, ...]:
         rate = np.float32(self.learning_rate if update.learning_rate is None else update.learning_rate)
         decay = np.float32(self.weight_decay)
+        if fused("sgd", update, decay, rate):
+            return ()
         for start in range(0, update.out.size, CHUNK_ELEMENTS):
             part = slice(start, start + CHUNK_ELEMENTS)
             weights, out = update.weights[part], update.out[part]

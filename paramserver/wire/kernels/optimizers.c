@@ -1,0 +1,146 @@
+/* The optimizers of optimizers/, each in one pass over memory. Every line rounds as its NumPy reference does. */
+#include "values.h"
+
+/* The first numbers are common to all optimizers. */
+enum { COUNT, DECAY, RATE, OWN, NUMBERS_MAX = OWN + 6, SLOTS_MAX = 2 };
+
+typedef struct {
+    Py_ssize_t elements;
+    Values gradient;
+    const f32 *weights, *slots[SLOTS_MAX];
+    f32 *out, *slots_out[SLOTS_MAX];
+    float numbers[NUMBERS_MAX];
+} Update;
+
+/* A tile of gradient / count + decay * weights, as `mean` in interface.py. */
+INLINE const f32 *mean(const Update *u, Py_ssize_t start, Py_ssize_t n, f32 *scratch) {
+    const f32 *g = tile_of(u->gradient, start, n, scratch), *weights = u->weights + start;
+    float count = u->numbers[COUNT], decay = u->numbers[DECAY];
+    if (count != 1) {
+        EACH(i, n) scratch[i] = g[i] / count;
+        g = scratch;
+    }
+    if (decay != 0) {
+        EACH(i, n) scratch[i] = g[i] + weights[i] * decay;
+        g = scratch;
+    }
+    return g;
+}
+
+VECTORIZED(void, sgd, (Update u), (u)) {
+    float scratch[TILE], rate = u.numbers[RATE];
+    TILES(at, n, u.elements) {
+        const f32 *g = mean(&u, at, n, scratch);
+        EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - g[i] * rate);
+    }
+}
+
+VECTORIZED(void, momentum, (Update u), (u)) {
+    float scratch[TILE], rate = u.numbers[RATE], momentum = u.numbers[OWN], nesterov = u.numbers[OWN + 1];
+    TILES(at, n, u.elements) {
+        const f32 *g = mean(&u, at, n, scratch);
+        EACH(i, n) {
+            float velocity = u.slots[0][at + i] * momentum + g[i], ahead = g[i] + velocity * momentum;
+            u.out[at + i] = canonical(u.weights[at + i] - (nesterov != 0 ? ahead : velocity) * rate);
+            u.slots_out[0][at + i] = canonical(velocity);
+        }
+    }
+}
+
+VECTORIZED(void, adam, (Update u), (u)) {
+    const float *own = u.numbers + OWN;
+    float scratch[TILE], stride = u.numbers[RATE];
+    float keep1 = own[0], beta2 = own[1], keep2 = own[2], correction = own[3], epsilon = own[4], kept = own[5];
+    TILES(at, n, u.elements) {
+        const f32 *g = mean(&u, at, n, scratch);
+        EACH(i, n) {
+            float first = u.slots[0][at + i] + (g[i] - u.slots[0][at + i]) * keep1;
+            float second = u.slots[1][at + i] * beta2 + g[i] * g[i] * keep2;
+            float step = first / (sqrtf(second) / correction + epsilon) * stride;
+            u.out[at + i] = canonical(u.weights[at + i] * kept - step);
+            u.slots_out[0][at + i] = canonical(first);
+            u.slots_out[1][at + i] = canonical(second);
+        }
+    }
+}
+
+VECTORIZED(void, adagrad, (Update u), (u)) {
+    float scratch[TILE], stride = u.numbers[RATE], initial = u.numbers[OWN], epsilon = u.numbers[OWN + 1];
+    TILES(at, n, u.elements) {
+        const f32 *g = mean(&u, at, n, scratch);
+        EACH(i, n) {
+            float squares = u.slots[0][at + i] + g[i] * g[i];
+            u.out[at + i] = canonical(u.weights[at + i] - g[i] / (sqrtf(squares + initial) + epsilon) * stride);
+            u.slots_out[0][at + i] = canonical(squares);
+        }
+    }
+}
+
+VECTORIZED(void, rmsprop, (Update u), (u)) {
+    const float *own = u.numbers + OWN;
+    float scratch[TILE], step[TILE], rate = u.numbers[RATE];
+    float alpha = own[0], share = own[1], epsilon = own[2], momentum = own[3];
+    TILES(at, n, u.elements) {
+        const f32 *g = mean(&u, at, n, scratch);
+        EACH(i, n) {
+            float average = u.slots[0][at + i] * alpha + g[i] * g[i] * share;
+            step[i] = g[i] / (sqrtf(average) + epsilon);
+            u.slots_out[0][at + i] = canonical(average);
+        }
+        if (momentum != 0) {
+            EACH(i, n) u.slots_out[1][at + i] = step[i] = canonical(u.slots[1][at + i] * momentum + step[i]);
+        } else if (u.slots_out[1] != u.slots[1]) {
+            memmove(u.slots_out[1] + at, u.slots[1] + at, n * sizeof(f32));
+        }
+        EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - step[i] * rate);
+    }
+}
+
+static const struct {
+    const char *name;
+    void (*loop)(Update);
+    Py_ssize_t slots, numbers;
+} OPTIMIZERS[] = {
+    {"sgd", sgd, 0, OWN},
+    {"momentum", momentum, 1, OWN + 2},
+    {"adam", adam, 2, OWN + 6},
+    {"adagrad", adagrad, 1, OWN + 2},
+    {"rmsprop", rmsprop, 2, OWN + 4},
+};
+
+static PyObject *update(PyObject *module, PyObject *args) {
+    const char *name;
+    int codec;
+    PyObject *numbers, *gradient, *weights, *slots, *out, *slots_out;
+    if (!PyArg_ParseTuple(args, "sO!iOOO!OO!", &name, &PyTuple_Type, &numbers, &codec, &gradient, &weights,
+                          &PyTuple_Type, &slots, &out, &PyTuple_Type, &slots_out))
+        return NULL;
+    size_t kind = 0;
+    while (strcmp(name, OPTIMIZERS[kind].name))
+        if (++kind == sizeof OPTIMIZERS / sizeof *OPTIMIZERS) return PyErr_Format(PyExc_ValueError, "no loop %s", name);
+    Py_ssize_t slot_count = OPTIMIZERS[kind].slots, number_count = OPTIMIZERS[kind].numbers;
+    if (PyTuple_Size(numbers) != number_count || PyTuple_Size(slots) < slot_count || PyTuple_Size(slots_out) < slot_count)
+        return PyErr_Format(PyExc_ValueError, "%s needs %zd numbers and %zd slots", name, number_count, slot_count);
+
+    Update u = {.elements = ANY};
+    for (Py_ssize_t i = 0; i < number_count; i++) {
+        u.numbers[i] = (float)PyFloat_AsDouble(PyTuple_GetItem(numbers, i));
+        if (PyErr_Occurred()) return NULL;
+    }
+    BUFFERS(held);
+    u.out = borrow(&held, out, WRITE, 4, &u.elements);
+    u.weights = borrow(&held, weights, READ, 4, &u.elements);
+    u.gradient = borrow_values(&held, codec, gradient, &u.elements);
+    for (Py_ssize_t i = 0; i < slot_count; i++) {
+        u.slots[i] = borrow(&held, PyTuple_GetItem(slots, i), READ, 4, &u.elements);
+        u.slots_out[i] = borrow(&held, PyTuple_GetItem(slots_out, i), WRITE, 4, &u.elements);
+    }
+    if (held.failed) return NULL;
+    WITHOUT_GIL(4 * u.elements, OPTIMIZERS[kind].loop(u));
+    Py_RETURN_NONE;
+}
+
+PyMethodDef optimizers_methods[] = {
+    {"update", update, METH_VARARGS, "update(loop, numbers, codec, gradient, weights, slots, out, slots_out)"},
+    {NULL},
+};

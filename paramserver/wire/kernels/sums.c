@@ -1,0 +1,67 @@
+/* Sums and checks of blocks. One pass yields the values, their largest magnitude and their checksum. */
+#include "checksum.h"
+#include "values.h"
+
+VECTORIZED(uint32_t, scan_all, (Values values, Py_ssize_t elements, Crc *crc), (values, elements, crc)) {
+    float scratch[TILE];
+    uint32_t peak = 0;
+    TILES(at, n, elements) {
+        peak = peak_of(tile_of(values, at, n, scratch), n, peak);
+        if (crc) crc_fold(crc, values.data + at * item_bytes(values.codec), n * item_bytes(values.codec));
+    }
+    return peak;
+}
+
+VECTORIZED(uint32_t, add_all, (Values left, Values right, f32 *out, Py_ssize_t elements, Crc *crc),
+           (left, right, out, elements, crc)) {
+    float scratch[2][TILE];
+    uint32_t peak = 0;
+    TILES(at, n, elements) {
+        const f32 *one = tile_of(left, at, n, scratch[0]), *other = tile_of(right, at, n, scratch[1]);
+        EACH(i, n) out[at + i] = canonical(one[i] + other[i]);
+        peak = peak_of(out + at, n, peak);
+        if (crc) crc_fold(crc, out + at, 4 * n);
+    }
+    return peak;
+}
+
+static PyObject *result(uint32_t peak, const Crc *crc, const void *data, Py_ssize_t bytes) {
+    return Py_BuildValue("dN", (double)float_of(peak), crc ? crc_result(crc, data, bytes) : Py_NewRef(Py_None));
+}
+
+static PyObject *scan(PyObject *module, PyObject *args) {
+    int codec, checksum;
+    PyObject *payload;
+    if (!PyArg_ParseTuple(args, "iOp", &codec, &payload, &checksum)) return NULL;
+    BUFFERS(held);
+    Py_ssize_t elements = ANY;
+    Values values = borrow_values(&held, codec, payload, &elements);
+    if (held.failed) return NULL;
+    Crc state = CRC_START, *crc = checksum && has_crc() ? &state : NULL;
+    Py_ssize_t bytes = elements * item_bytes(codec);
+    uint32_t peak;
+    WITHOUT_GIL(bytes, peak = scan_all(values, elements, crc));
+    return result(peak, crc, values.data, bytes);
+}
+
+static PyObject *add(PyObject *module, PyObject *args) {
+    int left_codec, right_codec, checksum;
+    PyObject *one, *other, *target;
+    if (!PyArg_ParseTuple(args, "iOiOOp", &left_codec, &one, &right_codec, &other, &target, &checksum)) return NULL;
+    BUFFERS(held);
+    Py_ssize_t elements = ANY;
+    f32 *out = borrow(&held, target, WRITE, 4, &elements);
+    Values left = borrow_values(&held, left_codec, one, &elements);
+    Values right = borrow_values(&held, right_codec, other, &elements);
+    if (held.failed) return NULL;
+    Crc state = CRC_START, *crc = checksum && has_crc() ? &state : NULL;
+    uint32_t peak;
+    WITHOUT_GIL(4 * elements, peak = add_all(left, right, out, elements, crc));
+    return result(peak, crc, out, 4 * elements);
+}
+
+PyMethodDef sums_methods[] = {
+    {"scan", scan, METH_VARARGS, "scan(codec, payload, checksum) -> (largest magnitude, CRC32C or None)"},
+    {"add", add, METH_VARARGS, "add(codec, left, codec, right, out, checksum) -> what `scan` returns for `out`"},
+    {NULL},
+};
