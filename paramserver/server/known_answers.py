@@ -17,7 +17,7 @@ from functools import cache
 import numpy as np
 
 from paramserver.wire.checksum import digest
-from paramserver.wire.codecs import SCHEMES, decode, encode
+from paramserver.wire.codecs import SCHEMES, Values, decode, encode
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.norms import norm_of
 from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
@@ -78,9 +78,9 @@ def known_answers() -> dict[str, bytes]:
     with np.errstate(all="ignore"):
         for kind, optimizer in OPTIMIZERS.items():
             answers[kind] = digest([part for example in optimizer.examples() for part in _run(example)])
-        answers[SUMS] = digest([tree_sum([_numbers(seed) for seed in range(7)]).tobytes()])
-        answers[ELASTIC] = digest([tree_sum([_numbers(seed) for seed in (0, 2, 3, 6)]).tobytes()])
-        answers[ROUNDS] = digest([tree_sum([weighted(_numbers(seed), 50 - seed) for seed in range(5)]).tobytes()])
+        answers[SUMS] = _sum_digest([_numbers(seed) for seed in range(7)])
+        answers[ELASTIC] = _sum_digest([_numbers(seed) for seed in (0, 2, 3, 6)])
+        answers[ROUNDS] = _sum_digest([weighted(_numbers(seed), 50 - seed) for seed in range(5)])
         answers[GROUPS] = digest([struct.pack("<2d", norm_of(_numbers(1)[::2].copy()), norm_of(_finite(2)))])
     answers |= {name: bytes.fromhex(text) for name, text in KNOWN_COMMANDS.items()}
     for codec in SCHEMES:
@@ -104,6 +104,13 @@ def needed(spec: ModelSpec) -> list[str]:
     """By name: what applying this model's updates takes, and not every server knows."""
     names = (spec.optimizer.kind, spec.log_codec.name.lower(), spec.mode.name.lower())
     return [name for name in names if name not in KNOWN_TO_ALL] + [GROUPS] * bool(spec.param_groups)
+
+
+def _sum_digest(contributions: list[Values]) -> bytes:
+    """Released servers digest NaNs as x86 computes them, with the sign bit set."""
+    total = tree_sum(contributions)
+    total.view("<u4")[np.isnan(total)] |= np.uint32(1 << 31)
+    return digest([total.tobytes()])
 
 
 def _run(optimizer: OptimizerSpec) -> list[bytes]:
