@@ -81,10 +81,10 @@ def check_rank(rank: object, model: ModelSpec | None) -> None:
             f"rank {rank} of a model that is trained in rounds", "join() claims a rank, so omit rank="
         )
     if rank == ANY_RANK:
-        if model is not None and model.mode is Mode.FIXED:
+        if model is not None and model.mode in (Mode.FIXED, Mode.SSP):
             raise InvalidArgument(
                 f"rank {ANY_RANK!r} of a model with fixed ranks",
-                f"expected 0 to {ranks - 1}, or mode=paramserver.bsp(elastic=True)",
+                f"expected 0 to {ranks - 1}, or mode=paramserver.bsp(elastic=True) or paramserver.asp()",
             )
     elif isinstance(rank, bool) or not isinstance(rank, int) or not 0 <= rank < ranks:
         raise InvalidArgument(f"rank {rank!r}", f"expected 0 to {ranks - 1}")

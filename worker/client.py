@@ -321,8 +321,8 @@ class Client(ModelAdmin):
             name: 1 to 200 printable characters. It is not a path.
             tensors: A `Spec`, or a mapping from names to shapes or to arrays of those shapes. If None, the model must
                 exist.
-            rank: The rank that this handle pushes as, from 0. In elastic training, `"any"` claims a free rank. If None,
-                the handle can only pull.
+            rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims a free rank.
+                If None, the handle can only pull.
             initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
                 within `timeout`. Only the first client's values are used. If None, the call waits until another client
                 has sent them. If that client fails, the name becomes free for another spec.
@@ -395,6 +395,8 @@ class Client(ModelAdmin):
         if max_grad_norm is not None and tensors is not None and not isinstance(tensors, Spec):
             given = {"param_groups": (), **given}
         spec = spec_asked_for(name, tensors, given, initial)
+        if spec is not None and spec.named(name).mode.asynchronous:
+            plan_of(spec.named(name), plan, None)  # before a model is created
         push, back = gradient_codec_of("codec", codec), codec_of("weights_codec", weights_codec)
         if rank is not None:
             check_rank(rank, spec.named(name) if spec is not None else None)

@@ -27,6 +27,7 @@ from paramserver.worker.model_admin import ModelAdmin
 from paramserver.worker.model_gather import ModelGather
 from paramserver.worker.param_groups import plan_of
 from paramserver.worker.pull.parts import Parts
+from paramserver.worker.push.asynchronous import AsyncEngine
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import Counts, GradientPreparer, Norms
 from paramserver.worker.push.rounds import MemberEngine
@@ -73,8 +74,9 @@ class Model(ModelGather):
         """`before`: the rank that this session had in an earlier process."""
         plan_of(described.spec, self._plan, None)
         self._opened_with = {"norms": norms, "frozen": frozen, **parts}
-        member = described.spec.mode is Mode.ROUNDS
-        self._engine = MemberEngine(model=described, **parts) if member else Engine(model=described, **parts)
+        mode = described.spec.mode
+        engine = MemberEngine if mode is Mode.ROUNDS else AsyncEngine if mode.asynchronous else Engine
+        self._engine = engine(model=described, **parts)
         self._preparer = GradientPreparer(self._engine.layout, self._engine.codec, norms, frozen)
         self._parts = Parts(self._engine.layout)
         if isinstance(rank, int):
@@ -157,6 +159,8 @@ class Model(ModelGather):
 
         Any handle may call this. No block passes that step until the servers agree, so training pauses briefly if the
         step is near. A second change for the same step replaces the first.
+
+        In asynchronous training, omit `from_step`. The rate applies to every push after this call, which returns 0.
 
         Args:
             value: The learning rate, which is rounded to float32.

@@ -63,6 +63,9 @@ class ModelGather(ModelRounds):
         if engine.rank is None or isinstance(engine, MemberEngine):
             cause = f"this handle of model {self.name!r} cannot gather"
             raise FailedPrecondition(cause, "open a model that is trained in steps, with rank=...")
+        if engine.model.spec.mode.asynchronous:
+            cause = f"gather() needs all ranks at one step, but model {self.name!r} is asynchronous"
+            raise FailedPrecondition(cause, "use mode=paramserver.bsp(), or let each rank decide for itself")
         data = plain_data.dumps(value, "the value of gather()", GATHER_BYTES_MAX)
         position = max(engine.step, self._pushed)
         self._gathers = Counter({call: count for call, count in self._gathers.items() if call[0] == position})

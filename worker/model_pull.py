@@ -79,6 +79,9 @@ class ModelPull:
         blocks have. With `min_version` or `consistency`, each block is read separately, so versions may differ by one
         during training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
 
+        In asynchronous training, each block is read as it is now, and includes all steps of this handle's rank.
+        `version` is rejected, and `if_newer_than` returns None unless all blocks have a higher version.
+
         Args:
             tensors: The names of the tensors to read. The default is all. Only their blocks are sent.
             version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions. It

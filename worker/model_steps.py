@@ -68,7 +68,8 @@ class ModelSteps(ModelPull):
 
     @property
     def step(self) -> int:
-        """The next step to compute and push. After a restart, it is the model's current step."""
+        """The next step to compute and push. After a restart, it is the model's current step. In asynchronous training
+        each rank counts its own steps."""
         self._calls.check_process()
         return self._engine.step
 
@@ -483,7 +484,7 @@ class ModelSteps(ModelPull):
         weights: Any = flight.tensors
         if weights is None:
             weights = Tensors(self._engine.layout)
-            await within(budget, self._engine.pull(weights, version=flight.version), self._engine.why)
+            await within(budget, self._engine.pull_after(flight, weights), self._engine.why)
         return weights if self._delivery is None else await self._delivery.of(weights)
 
     def _empty(self, part: Part | None) -> Collection[int]:

@@ -81,6 +81,11 @@ def overridden(optimizer: OptimizerSpec, values: Mapping[str, Any] | OptimizerSp
 
 def plan_of(spec: ModelSpec, base: Plan, hyperparameters: Hyperparameters | None) -> Plan:
     """The plan of one step. Raises InvalidArgument, which names each hyperparameter that is not valid."""
+    if base.max_grad_norm is not None and spec.mode.asynchronous:
+        raise InvalidArgument(
+            f"max_grad_norm clips the mean gradient of all ranks, but model {spec.name!r} is asynchronous and has none",
+            "pass clip_norm=, which clips each rank's own gradient",
+        )
     if not spec.param_groups:
         if hyperparameters is not None or base.max_grad_norm is not None:
             what = "max_grad_norm" if hyperparameters is None else "hyperparameters"

@@ -23,6 +23,7 @@ from paramserver.wire.spec import (
     BLOCK_TENSORS_MAX,
     GRACE_MS_MAX,
     RANKS_MAX,
+    STALENESS_MAX,
     Codec,
     GradientCodec,
     ModelSpec,
@@ -105,7 +106,46 @@ def rounds(*, min_workers: int = 1, grace: float = 1.0) -> Rounds:
     return Rounds(min_workers, round(grace * 1000))
 
 
-Mode: TypeAlias = Bsp | Rounds
+@dataclass(frozen=True, slots=True)
+class Asynchronous:
+    """Each push is applied on its own. Made by `asp()`, which has no `staleness`, and by `ssp()`."""
+
+    staleness: int | None = None
+
+    def __str__(self) -> str:
+        return "asp()" if self.staleness is None else f"ssp(staleness={self.staleness})"
+
+
+def asp() -> Asynchronous:
+    """Return the asynchronous parallel (ASP) training mode, in which no rank waits for another.
+
+    Each push is one optimizer step with that rank's gradient alone, and is applied exactly once. Each rank counts its
+    own steps, and workers may join and leave at any time. Results depend on timing, so runs are not bit-identical.
+    This function raises nothing.
+    """
+    return Asynchronous()
+
+
+def ssp(staleness: int = 3) -> Asynchronous:
+    """Return the stale synchronous parallel (SSP) training mode: `asp()` with a limit on how far ranks drift apart.
+
+    The weights for a rank's step `c` contain the first `c - staleness` steps of every rank. A rank that gets further
+    ahead waits, also for a rank that has not started or has stopped.
+
+    Args:
+        staleness: How many steps a rank may be ahead of the slowest rank.
+
+    Raises:
+        InvalidArgument: `staleness` is not an integer from 0 to 1,000,000.
+    """
+    if isinstance(staleness, bool) or not isinstance(staleness, int) or not 0 <= staleness <= STALENESS_MAX:
+        raise InvalidArgument(
+            f"staleness {staleness!r}", f"expected an integer from 0 to {STALENESS_MAX}; for no limit, use asp()"
+        )
+    return Asynchronous(staleness)
+
+
+Mode: TypeAlias = Bsp | Rounds | Asynchronous
 
 
 def check_min_workers(value: object) -> None:
@@ -146,10 +186,10 @@ class Spec:
             tensors: A mapping from names to shapes, or to arrays of those shapes. Dimensions must be at least 1, and
                 `()` is a scalar. Tensors are stored and sent as float32, in this order.
             optimizer: The optimizer that the servers run, such as `paramserver.sgd(0.1)`.
-            ranks: The number of workers, from 1 to 64. The default is 1. In elastic training and rounds it is the
-                maximum number, and the default is 64.
-            mode: `bsp()` (the default), `bsp(elastic=True)` or `rounds()`.
-            reduction: Whether the ranks' gradients are averaged or summed.
+            ranks: The number of workers, from 1 to 64. The default is 1. In elastic training, rounds and ASP it is
+                the maximum number, and the default is 64.
+            mode: `bsp()` (the default), `bsp(elastic=True)`, `asp()`, `ssp()` or `rounds()`.
+            reduction: Whether the ranks' gradients are averaged or summed. ASP and SSP apply each gradient alone.
             non_finite: The policy for gradients that contain NaN or infinity.
             block_bytes: The block size, a multiple of 4,096 up to 2 MiB. The default is that of the existing model. A
                 new model uses 1 MiB, or 2 MiB if it has at least 64 MiB.
@@ -169,7 +209,7 @@ class Spec:
         log = codec_of("log_codec", log_codec)
         size = BLOCK_BYTES_DEFAULT if block_bytes is None else block_bytes
         if ranks is None:
-            ranks = 1 if mode is None or mode == Bsp() else RANKS_MAX
+            ranks = 1 if _mode_fields(mode)[0] in (Kind.FIXED, Kind.SSP) else RANKS_MAX
         for field, value in (("ranks", ranks), ("block_bytes", size)):
             if isinstance(value, bool) or not isinstance(value, int):
                 raise InvalidArgument(f"{field} {value!r}", "expected a whole number")
@@ -179,6 +219,8 @@ class Spec:
         model = ModelSpec(
             "unnamed", found, optimizer, ranks, reduction, non_finite, size, log, *_mode_fields(mode), groups
         )
+        if isinstance(mode, Asynchronous):
+            model = replace(model, staleness=mode.staleness or 0)
         if block_bytes is None:
             model = _with_usual_blocks(model)
         if problems := model.validate():
@@ -282,12 +324,14 @@ def check_trained(model: ModelSpec) -> None:
 
 def check_mode(mode: object) -> None:
     """Raises InvalidArgument for anything but None and a mode."""
-    if mode is not None and not isinstance(mode, Bsp | Rounds):
-        raise InvalidArgument(f"mode {mode!r}", "expected paramserver.bsp() or paramserver.rounds()")
+    if mode is not None and not isinstance(mode, Mode):
+        raise InvalidArgument(f"mode {mode!r}", "expected paramserver.bsp(), asp(), ssp() or rounds()")
 
 
 def _mode_fields(mode: Mode | None) -> tuple[Kind, int, int]:
     """As `ModelSpec` has them: the mode, the least number of workers, the grace."""
+    if isinstance(mode, Asynchronous):
+        return Kind.ASP if mode.staleness is None else Kind.SSP, 1, 0
     if isinstance(mode, Rounds):
         return Kind.ROUNDS, mode.min_workers, mode.grace_ms
     return (Kind.ELASTIC, mode.min_workers, 0) if mode is not None and mode.elastic else (Kind.FIXED, 1, 0)
@@ -295,6 +339,8 @@ def _mode_fields(mode: Mode | None) -> tuple[Kind, int, int]:
 
 def mode_of(model: ModelSpec) -> Mode:
     """The mode of an existing model."""
+    if model.mode.asynchronous:
+        return Asynchronous(model.staleness if model.mode is Kind.SSP else None)
     if model.mode is Kind.ROUNDS:
         return Rounds(model.min_workers, model.grace_ms)
     return Bsp(model.mode is Kind.ELASTIC, model.min_workers)

@@ -23,7 +23,7 @@ NO_VERSION = -1
 class Tensors(dict[str, Array]):
     """A dictionary of float32 arrays by tensor name, in the model's order. The arrays are views of one flat buffer."""
 
-    __slots__ = ("age_ms", "flat", "version", "versions", "whole")
+    __slots__ = ("age_ms", "clocks", "flat", "version", "versions", "whole")
 
     def __init__(self, layout: Layout, flat: Flat | None = None, names: Sequence[str] | None = None) -> None:
         self.flat: Flat = np.empty(layout.elements, FLOAT) if flat is None else flat
@@ -36,6 +36,8 @@ class Tensors(dict[str, Array]):
         """The number of updates that all blocks have had. It is -1 if copying the values failed partway."""
         self.versions: tuple[int, ...] = ()
         """The version of each requested block. They can differ after a pull with `min_version` or `consistency`."""
+        self.clocks: tuple[int, ...] = ()
+        """In asynchronous training, for each rank the number of its steps that all requested blocks contain."""
         self.age_ms = 0
         """After a pull with `consistency`, the maximum age of the blocks when they were read, in milliseconds."""
 

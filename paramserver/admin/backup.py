@@ -34,6 +34,7 @@ from paramserver.admin.backup_folder import (
 )
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
+from paramserver.wire import clocks
 from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.checksum import block_digest
 from paramserver.wire.layout import FLOAT, Layout
@@ -193,6 +194,8 @@ def _save(
         raise BackupError(error.cause, GO_ON) from None
     stored = to.stored(file)
     unfinished = " (the last complete step; the next one is unfinished)" * (saved.step < pinned)
+    if model.spec.mode.asynchronous:
+        unfinished = " (some blocks have later pushes, which are included)" * (saved.step < pinned)
     report.line(f"{name}: version {saved.step}{unfinished}, {stored.size} bytes")
     rates = needed_rates(model.rates, saved.step)
     return StoredModel(name, model.model, model.generation, saved.step, stored, _rounds(rounds, saved.step), rates)
@@ -317,6 +320,8 @@ def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
         slots = () if layout.holds_buffers(block) else checkpoint.slots
         arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *slots)]
         scalars = checkpoint.scalars[block, : len(first_scalars(layout, block))]  # the file pads shorter rows
+        if checkpoint.spec.mode.asynchronous:
+            version = sum(clocks.in_scalars(checkpoint.spec, tuple(scalars)))
         right = block_digest(version, arrays, scalars.tolist()).hex()
         for node, state in replicas.items():
             if state.version != version:

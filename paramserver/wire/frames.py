@@ -20,7 +20,7 @@ from paramserver.wire import gradient_codecs
 from paramserver.wire.codecs import Codec, check_bound
 from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.protos import enum_value
-from paramserver.wire.spec import BLOCK_BYTES_MAX, BLOCK_TENSORS_MAX, GradientCodec
+from paramserver.wire.spec import BLOCK_BYTES_MAX, BLOCK_TENSORS_MAX, RANKS_MAX, GradientCodec
 
 PROTOCOL = 1
 """`PushHello.protocol`."""
@@ -33,8 +33,9 @@ NEXT_WEIGHTS_PART = 255
 """The `part` of a checkpoint that holds a block's weights after an unfinished step. It is sent last."""
 STEP_MAX = 2**62
 """Steps, versions, views and epochs stay below: no sum of two of them overflows anywhere."""
-SCALARS_MAX = 1 + BLOCK_TENSORS_MAX
-"""Numbers that a block keeps alongside its arrays. With parameter groups: a norm, and a count per tensor."""
+SCALARS_MAX = 1 + BLOCK_TENSORS_MAX + RANKS_MAX
+"""Numbers that a block keeps alongside its arrays. With parameter groups: a norm, and a count per tensor. In
+asynchronous training also a clock per rank."""
 SKIPPED, NO_NORM = -1.0, -2.0
 """In place of a gradient's norm: the step is skipped; no norm was computed."""
 IDENTITY_BYTES = 16
@@ -119,6 +120,8 @@ class PushFrame:
     norm: float = NO_NORM
     """RELEASE: the norm of the whole mean gradient, computed from the sums of `view`; view 0: from any."""
     view: int = 0
+    base_version: int | None = None
+    """In asynchronous training: the version of the block that the gradient was computed from."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,6 +150,8 @@ class BlockFrame:
     """Of a pull of a pinned version: the group keeps tracked state of the model."""
     identical: bool = False
     """APPLIED: several ranks contributed, all with the same checksum."""
+    clocks: tuple[int, ...] = ()
+    """In asynchronous training: by rank, the pushes that `version` contains."""
     encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
 
@@ -172,6 +177,7 @@ def push_header(frame: PushFrame) -> bytes:
         hold=frame.hold,
         norm=None if frame.norm == NO_NORM else frame.norm,
         view=frame.view,
+        base_version=frame.base_version,
     ).SerializeToString()
 
 
@@ -210,6 +216,7 @@ def _push(header: Any, payload: memoryview) -> PushFrame:
         hold=header.hold,
         norm=_norm(header),
         view=header.view,
+        base_version=header.base_version if header.HasField("base_version") else None,
         payload=payload,
     )
 
@@ -237,6 +244,7 @@ def block_header(frame: BlockFrame) -> bytes:
         norm=None if frame.norm == NO_NORM else frame.norm,
         holds=frame.holds,
         identical=frame.identical,
+        clocks=frame.clocks,
         records=frame.records,
         scalars=frame.scalars,
     ).SerializeToString()
@@ -268,6 +276,7 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
         norm=_norm(header),
         holds=header.holds,
         identical=header.identical,
+        clocks=tuple(header.clocks),
         records=header.records,
         scalars=tuple(header.scalars),
         payload=payload,

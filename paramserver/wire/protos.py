@@ -135,6 +135,7 @@ def spec_to_proto(spec: ModelSpec) -> Any:
         mode=int(spec.mode) if spec.mode is not Mode.FIXED else 0,  # type: ignore[arg-type]
         min_workers=spec.min_workers if spec.mode is not Mode.FIXED else 0,
         grace_ms=spec.grace_ms,
+        staleness=spec.staleness,
     )
 
 
@@ -181,6 +182,7 @@ def spec_from_proto(message: Any) -> ModelSpec:
         mode=enum_value(Mode, "mode", message.mode or Mode.FIXED),
         min_workers=message.min_workers or 1,
         grace_ms=message.grace_ms,
+        staleness=message.staleness,
     )
 
 

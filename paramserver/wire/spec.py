@@ -39,6 +39,7 @@ BLOCK_TENSORS_MAX = 1024
 """Tensors per block of a model with parameter groups, which counts the updates of each tensor."""
 WEIGHT_MAX = 1 << 24
 """Of a contribution to a round: a whole number that a float32 has."""
+STALENESS_MAX = 1_000_000
 GRACE_MS_MAX = 24 * 3_600_000
 BLOCK_BYTES_DEFAULT = 1 << 20
 BLOCK_BYTES_MIN = 4096
@@ -102,6 +103,14 @@ class Mode(IntEnum):
     """Nobody: rank 0 is the publisher, which replaces the weights as a whole."""
     ROUNDS = 4
     """Those that are ready, each with a weight: a step is a round, and group 0 makes its roster first."""
+    ASP = 50
+    """One rank alone: each push is an update of its own, and no rank waits for another."""
+    SSP = 51
+    """As ASP, but a rank waits when it is more than `staleness` steps ahead of the slowest."""
+
+    @property
+    def asynchronous(self) -> bool:
+        return self is Mode.ASP or self is Mode.SSP
 
 
 CODEC_NAMES = {
@@ -223,6 +232,8 @@ class ModelSpec:
     param_groups: tuple[OptimizerSpec, ...] = ()
     """The hyperparameters of each parameter group, which a push may override. Empty: `optimizer` updates all tensors
     alike, and only its learning rate can change."""
+    staleness: int = 0
+    """In SSP: how many steps a rank may be ahead of the slowest."""
 
     @property
     def parameters(self) -> int:
@@ -242,13 +253,16 @@ class ModelSpec:
             problems.append(Problem("log_codec", either(codec.name for codec in Codec), str(self.log_codec)))
         if self.mode not in tuple(Mode):
             problems.append(Problem("mode", either(mode.name for mode in Mode), str(self.mode)))
-        most = 1 if self.mode is Mode.FIXED else max(1, self.ranks)
+        most = 1 if self.mode in (Mode.FIXED, Mode.ASP, Mode.SSP) else max(1, self.ranks)
         if not 1 <= self.min_workers <= most:
             expected = f"1 to {most}, the ranks" if most > 1 else "1"
             problems.append(Problem("min_workers", expected, str(self.min_workers)))
         longest = GRACE_MS_MAX if self.mode is Mode.ROUNDS else 0
         if not 0 <= self.grace_ms <= longest:
             problems.append(Problem("grace_ms", f"0 to {longest}" if longest else "0", str(self.grace_ms)))
+        stalest = STALENESS_MAX if self.mode is Mode.SSP else 0
+        if not 0 <= self.staleness <= stalest:
+            problems.append(Problem("staleness", f"0 to {stalest}" if stalest else "0", str(self.staleness)))
         sound_block = BLOCK_BYTES_MIN <= self.block_bytes <= BLOCK_BYTES_MAX
         if not sound_block or self.block_bytes % BLOCK_BYTES_MULTIPLE:
             expected = f"a multiple of {BLOCK_BYTES_MULTIPLE} from {BLOCK_BYTES_MIN} to {BLOCK_BYTES_MAX}"
@@ -265,7 +279,7 @@ class ModelSpec:
             return
         # In rounds the one group only makes buffers and tied names possible: contributions carry no hyperparameters.
         only_for_buffers = self.mode is Mode.ROUNDS and groups == (self.optimizer,)
-        if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC) and not only_for_buffers:
+        if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC, Mode.ASP, Mode.SSP) and not only_for_buffers:
             yield Problem("param_groups", "a model that is trained in steps", f"mode {Mode(self.mode).name}")
         for index, group in enumerate(groups):
             if type(group) is not type(self.optimizer):

@@ -8,11 +8,12 @@ model is therefore read as it is: the weights of the last complete step, and the
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.wire import clocks
 from paramserver.wire.block_runs import runs_of
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.records import Record
@@ -44,7 +45,10 @@ class BlockReader:
         values: RankValues,
         *,
         weights_only: bool,
+        pin: int = 0,
     ) -> None:
+        """`pin`: its number, by which an asynchronous model is read in place of a version (Y4 one-moment)."""
+        self._pin = pin if layout.spec.mode.asynchronous else 0
         self._layout = layout
         self._puller = puller
         self._values = values
@@ -62,15 +66,19 @@ class BlockReader:
         layout, puller = self._layout, self._puller(arrived)
         weights, *slots = (np.zeros(layout.elements, FLOAT) for _ in range(1 + self._slots))
         scalars, tracked = initial_scalars(layout), False
+        ticks: dict[int, clocks.Clocks] = {}
 
         async def pinned(version: int, blocks: Collection[int], into: Flat) -> None:
             nonlocal tracked
             for part, array in enumerate((into, *slots)):
                 want = Want(version=version, part=part, pinned=True, numbers=min(1, scalars.shape[1]))
+                if self._pin:
+                    want = replace(want, version=None, pin=self._pin)
                 wanted = [block for block in blocks if not part or block < layout.trained_blocks]
                 for block, one in (await puller.pull(want, array, wanted)).items():
                     scalars[block, : len(one.scalars)] = one.scalars
                     tracked |= one.records
+                    ticks[block] = clocks.in_scalars(layout.spec, one.scalars)
 
         await pinned(step, set(range(layout.blocks)).difference(updated), weights)
         unfinished = None
@@ -79,5 +87,8 @@ class BlockReader:
         if updated and not self._weights_only:
             unfinished = Unfinished(runs_of(updated), np.zeros(layout.elements, FLOAT))
             await pinned(step + 1, updated, unfinished.weights)
-        records = await self._values.all(step) if tracked and not self._weights_only else ()
+        steps = clocks.lowest(ticks.values()) or (step,) * layout.spec.ranks
+        records = await self._values.all(steps) if tracked and not self._weights_only else ()
+        if self._pin:
+            step = min(map(sum, ticks.values()))
         return Blocks(step, weights, tuple(slots), scalars, records, unfinished)

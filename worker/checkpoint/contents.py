@@ -6,6 +6,7 @@ own name; the optimizer's arrays are `optimizer/SLOT/TENSOR` (no tensor's name h
 of each array. Version 2 is written only for a model with parameter groups or tracked state: buffers have no optimizer
 arrays, shorter rows of numbers are padded with zeros, and `state/N` holds the bytes of the N-th record.
 Version 3 is written only for an unfinished step: `unfinished/N` holds the next weights of a run of blocks from N on.
+Version 5 is written only for an asynchronous model: each row of numbers ends with the block's clocks.
 Invariants: `unpacked(packed(c)) == c`; what `unpacked` returns has been checked against its own spec and
 digests, in full, before anything else is done with it; it raises only CheckpointError. Must not know: clusters, file
 formats (`files.py`).
@@ -33,7 +34,7 @@ from paramserver.wire.spec import Codec, Mode, ModelSpec, NonFinite, Reduction, 
 from paramserver.worker.errors import CheckpointError
 
 KIND = "paramserver checkpoint"
-VERSION = 4
+VERSION = 5
 OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 32 << 20
@@ -104,6 +105,8 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     if (unfinished := checkpoint.unfinished) is not None:
         version = 3
         arrays |= {name: unfinished.weights[place] for name, place in _places(layout, unfinished.blocks).items()}
+    if checkpoint.spec.mode.asynchronous:
+        version = 5
     arrays = {name: np.ascontiguousarray(values).reshape(values.shape) for name, values in arrays.items()}
     text = {
         "kind": KIND,
@@ -269,6 +272,7 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
             if spec.mode is Mode.FIXED
             else {"mode": spec.mode.name, "min_workers": spec.min_workers, "grace_ms": spec.grace_ms}
         ),
+        **({"staleness": spec.staleness} if spec.mode is Mode.SSP else {}),
         **(_groups_to_json(spec) if spec.param_groups else {}),
     }
 
@@ -310,4 +314,5 @@ def _spec_from_json(said: Mapping[str, Any]) -> ModelSpec:
         mode=Mode[said.get("mode", Mode.FIXED.name)],
         min_workers=int(said.get("min_workers", 1)),
         grace_ms=int(said.get("grace_ms", 0)),
+        staleness=int(said.get("staleness", 0)),
     )

@@ -10,7 +10,7 @@ import json
 from collections.abc import Sequence
 
 from paramserver.wire.runs import are_fragments, fragment_name
-from paramserver.worker.checkpoint.contents import KIND, VERSION, Arrays, Checkpoint, packed, read_text, unpacked
+from paramserver.worker.checkpoint.contents import KIND, Arrays, Checkpoint, packed, read_text, unpacked
 from paramserver.worker.errors import CheckpointError
 
 
@@ -29,7 +29,7 @@ def packed_all(fragments: Sequence[Checkpoint]) -> tuple[Arrays, str]:
         own, text = packed(fragment)
         arrays |= {_stored_name(name, index): values for name, values in own.items()}
         texts.append(json.loads(text))
-    return arrays, json.dumps({"kind": KIND, "version": VERSION, "fragments": texts})
+    return arrays, json.dumps({"kind": KIND, "version": 4, "fragments": texts})
 
 
 def unpacked_all(arrays: Arrays, text: str) -> list[Checkpoint]:

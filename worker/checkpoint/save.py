@@ -148,7 +148,7 @@ class Saver:
         )
 
     async def _pull(self, model: Description, pin: PinGrant, progress: Progress, *, exact: bool) -> Blocks:
-        reader, reported = self._reader(model), 0
+        reader, reported = self._reader(model, pin.pin), 0
         progress(0, reader.total_bytes)
 
         def read(step: int, updated: Collection[int] = ()) -> Coroutine[Any, Any, Blocks]:
@@ -163,7 +163,7 @@ class Saver:
 
             return reader.read(step, arrived, updated)
 
-        if self._stall_s is None or exact:
+        if self._stall_s is None or exact or model.spec.mode.asynchronous:
             return await read(pin.step)
         return await first_of(read(pin.step), self._when_stalled(reader, pin.step, read, self._stall_s))
 
@@ -196,7 +196,7 @@ class Saver:
                     if blocks is not None and await reader.versions() == versions:
                         return blocks
 
-    def _reader(self, model: Description) -> BlockReader:
+    def _reader(self, model: Description, pin: int = 0) -> BlockReader:
         layout = Layout(model.spec)
 
         def puller(arrived: Callable[[int], None]) -> Puller:
@@ -213,7 +213,7 @@ class Saver:
             return self._puller
 
         values = RankValues(self._network, self._cluster, self._routes, self._catalogue, model)
-        return BlockReader(layout, puller, values, weights_only=self.weights_only)
+        return BlockReader(layout, puller, values, weights_only=self.weights_only, pin=pin)
 
     @contextlib.asynccontextmanager
     async def _released(self, model: Description, pin: PinGrant) -> AsyncIterator[None]:

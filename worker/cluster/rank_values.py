@@ -61,10 +61,10 @@ class RankValues:
         record = Record.from_proto(answer.record) if answer.HasField("record") else None
         return record, [Record.from_proto(one) for one in answer.index]
 
-    async def all(self, step: int) -> tuple[Record, ...]:
-        """The newest record of every key and rank up to `step`."""
-        _, index = await self.get(step)
-        found = [(await self.get(step, one.key, one.rank))[0] for one in index]
+    async def all(self, steps: tuple[int, ...]) -> tuple[Record, ...]:
+        """The newest record of every key and rank, up to that rank's step."""
+        _, index = await self.get(max(steps))
+        found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index]
         return tuple(record for record in found if record is not None)
 
     async def _as_rank(self, lease: RankLease | None, method: Method, request: Any, command: Any) -> Any:

@@ -28,6 +28,7 @@ class Target(Protocol):
     """Values | HeldBlocks"""
     version: int
     versions: tuple[int, ...]
+    clocks: tuple[int, ...]
     age_ms: int
 
 
@@ -47,6 +48,7 @@ class HeldWeights:
         self.flat = HeldBlocks()
         self.version = 0
         self.versions: tuple[int, ...] = ()
+        self.clocks: tuple[int, ...] = ()
         self.age_ms = 0
         self.out = out
         self._layout = layout
@@ -61,6 +63,7 @@ class HeldWeights:
                 for block, values in self.flat.blocks.items():
                     floats(values, out.flat[self._layout.block_slice(block)])
                 out.version, out.versions, out.age_ms = self.version, self.versions, self.age_ms
+                out.clocks = self.clocks
                 self.flat.blocks = {}
         return out
 

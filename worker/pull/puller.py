@@ -77,6 +77,10 @@ class Want:
     """Of a pinned version: how many numbers of the optimizer come with each block."""
     patient: bool = False
     """It is large, and servers let everything else go first. It takes as long as it does."""
+    min_clocks: tuple[int, ...] = ()
+    """In an asynchronous model: by rank, how many pushes each block must contain."""
+    pin: int = 0
+    """In an asynchronous model: the number of the pin whose state is read."""
 
     def fits(self, version: int) -> bool:
         return version == self.version if self.version is not None else version >= self.min_version
@@ -91,6 +95,7 @@ class PulledBlock(NamedTuple):
     fresh: bool = True
     scalars: tuple[float, ...] = ()
     records: bool = False
+    clocks: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,8 +156,13 @@ class Puller:
 
     async def versions(self, blocks: Iterable[int] | None = None, consistency: Consistency = ANY) -> dict[int, int]:
         """Return the current version of all blocks, or only `blocks`, without transferring weights."""
-        got = await self.pull(Want(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
-        return {block: one.version for block, one in got.items()}
+        return {block: one.version for block, one in (await self.states(blocks, consistency)).items()}
+
+    async def states(
+        self, blocks: Iterable[int] | None = None, consistency: Consistency = ANY
+    ) -> dict[int, PulledBlock]:
+        """As `versions`, with all that is known of each block."""
+        return await self.pull(Want(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
 
     async def _group(self, shard: Shard, missing: list[int], order: _Order, at_once_max: int) -> None:
         size = max(1, min(PIECE_BLOCKS_MAX, PIECE_BYTES // self._layout.block_bytes(0)))
@@ -248,7 +258,7 @@ class Puller:
                         continue
                     fresh = self._take(frame, missing, want, order.target)
                     order.got[frame.block] = PulledBlock(
-                        frame.version, frame.age_ms, fresh, frame.scalars, frame.records
+                        frame.version, frame.age_ms, fresh, frame.scalars, frame.records, frame.clocks
                     )
                     arrived = self._layout.block_bytes(frame.block)
                     outstanding -= arrived
@@ -270,6 +280,8 @@ class Puller:
             if_newer_than=want.newer_than,
             part=want.part,
             patient=want.patient,
+            min_clocks=want.min_clocks,
+            pin=want.pin,
             lane=LANE if sum(map(self._layout.block_bytes, missing)) >= LANE_BYTES else 0,
         )
         if want.version is not None:

@@ -13,8 +13,9 @@ import contextlib
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from paramserver.wire import clocks
 from paramserver.wire.codecs import Codec, Values
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import NO_NORM, Hello, PushKind
@@ -146,7 +147,8 @@ class Engine:
     async def claim(self, rank: int) -> None:
         """Take the rank, learn the lowest version of all blocks, and open the streams. Raises RankTaken."""
         lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
-        self.step = self._seen = await lease.claim()
+        await lease.claim()
+        self.step = await self._first_step(lease)
         self._lease = lease
         self._resumed_step = self.step if lease.lease_epoch > 1 or self.step else None
         lease.start()
@@ -154,6 +156,10 @@ class Engine:
             pusher = GroupPusher(shard.group, network=self._network, routes=self._routes, owner=self)
             self._pushers[shard.group] = pusher
             pusher.start()
+
+    async def _first_step(self, lease: RankLease) -> int:
+        self._seen = lease.step
+        return lease.step
 
     async def claim_any(self, before: int | None) -> None:
         """Take a rank that nobody holds. `before`: the one that this session had in an earlier process, which it takes
@@ -214,7 +220,7 @@ class Engine:
         control = control or StepControl(self.layout)
         control.changed = self._nudge
         parts = {
-            shard.group: GroupStep(
+            shard.group: self._group_step(
                 step=step,
                 first=shard.first,
                 count=shard.count,
@@ -243,6 +249,9 @@ class Engine:
             if ready is not None:
                 self._pushers[group].resume()  # it is sent before anybody waits for it
         return flight
+
+    def _group_step(self, **step: Any) -> GroupStep:
+        return GroupStep(**step)
 
     def hand_over(self, blocks: Collection[int]) -> None:
         """The gradient of these blocks is final, too: they may be sent. Only for a step that was begun with `ready`."""
@@ -418,7 +427,7 @@ class Engine:
         self.norm = flight.control.norm
         self.identical = flight.control.identical and flight.gradient and not flight.unacknowledged
         if flight.tensors is not None:
-            _mark(flight.tensors, dict.fromkeys(range(self.layout.blocks), PulledBlock(self.step)))
+            mark(flight.tensors, dict.fromkeys(range(self.layout.blocks), PulledBlock(self.step)))
         if not flight.done.done():
             flight.done.set_result(None)
 
@@ -453,7 +462,7 @@ class Engine:
                 return await self._pull_own(tensors, blocks)
             version = self.step
         if version is not None:
-            return _mark(tensors, await self._puller.pull(Want(version), tensors.flat, blocks))
+            return mark(tensors, await self._puller.pull(Want(version), tensors.flat, blocks))
         want = Want(None, min_version or 0, consistency, if_newer_than)
         got = await self._puller.pull(want, tensors.flat, blocks)
         stale = [block for block, one in got.items() if not one.fresh]
@@ -468,14 +477,18 @@ class Engine:
                 break
             again = replace(want, newer_than=None, min_version=newest - 1)
             got |= await self._puller.pull(again, tensors.flat, behind)
-        return _mark(tensors, got)
+        return mark(tensors, got)
+
+    async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
+        """Pull the weights that follow a step which is done."""
+        await self.pull(tensors, version=flight.version)
 
     async def _pull_own(self, tensors: Arrived, blocks: Collection[int] | None) -> Arrived:
         """The version to compute the next step with, also if steps were made without this rank."""
         self.step = self._seen = max(self.step, self._held().step)
         while True:
             try:
-                return _mark(tensors, await self._puller.pull(Want(self.step), tensors.flat, blocks))
+                return mark(tensors, await self._puller.pull(Want(self.step), tensors.flat, blocks))
             except Gone:
                 self.step = self._seen = await self._rejoin(self.step)
 
@@ -486,7 +499,7 @@ class Engine:
         if got is None:
             return None
         self._seen = max(self._seen, max(got.values()).version)
-        return _mark(tensors, got)
+        return mark(tensors, got)
 
     # --- the learning rate
 
@@ -529,14 +542,16 @@ class Engine:
             several = len(leaderless) > 1
             groups = listed(leaderless, ", ")
             parts.append(f"group{'s' if several else ''} {groups} {'have' if several else 'has'} no leader")
-        if waiting:
-            parts.append(f"step {flight.step} is not complete in block{'s' * (len(waiting) > 1)} {ranges(waiting)}")
-            if self._elastic:
-                parts.append("other workers may not have pushed it")
-            elif self.model.spec.ranks > 1:
-                parts.append(f"other ranks may not have pushed it ({ABSENT_HINT})")
-            if self.model.spec.min_workers > 1:
-                parts.append(f"no step is made with fewer than {self.model.spec.min_workers} workers")
+        return parts + (self._why_incomplete(flight, waiting) if waiting else [])
+
+    def _why_incomplete(self, flight: StepInFlight, waiting: list[int]) -> list[str]:
+        parts = [f"step {flight.step} is not complete in block{'s' * (len(waiting) > 1)} {ranges(waiting)}"]
+        if self._elastic:
+            parts.append("other workers may not have pushed it")
+        elif self.model.spec.ranks > 1:
+            parts.append(f"other ranks may not have pushed it ({ABSENT_HINT})")
+        if self.model.spec.min_workers > 1:
+            parts.append(f"no step is made with fewer than {self.model.spec.min_workers} workers")
         return parts
 
     async def absent_ranks(self) -> list[int]:
@@ -596,8 +611,9 @@ class Engine:
         return changed
 
 
-def _mark(tensors: Arrived, got: dict[int, PulledBlock]) -> Arrived:
+def mark(tensors: Arrived, got: dict[int, PulledBlock]) -> Arrived:
     tensors.versions = tuple(got[block].version for block in sorted(got))
     tensors.version = min(tensors.versions)
+    tensors.clocks = clocks.lowest(one.clocks for one in got.values())
     tensors.age_ms = max(one.age_ms for one in got.values())
     return tensors

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.spec import Mode
 from paramserver.worker import errors
 
 
@@ -28,6 +29,7 @@ own."""
 _LATER = frozenset({Reason.DEADLINE, Reason.SUPERSEDED})
 """Not retryable in general. But every request of this client may be repeated without harm, so it is, until its budget
 ends."""
+_NEWER_MODES = {str(mode.value): mode.name.lower() for mode in Mode if mode.asynchronous}
 _OVER = frozenset({"FAILED_PRECONDITION", "ABORTED"})
 _OTHER_SERVER = "check that this is a paramserver server, and that it is not older than this client"
 
@@ -58,6 +60,11 @@ def to_error(refusal: Refusal) -> errors.ParameterServerError:
             return errors.FailedPrecondition(
                 "the model needs parameter groups, which a server does not support: it runs an older version",
                 "upgrade all servers; until then use one of paramserver's optimizers without groups or max_grad_norm",
+            )
+        case Reason.INVALID if refusal.field == "mode" and refusal.received in _NEWER_MODES:
+            return errors.FailedPrecondition(
+                f"the model needs {_NEWER_MODES[refusal.received]}, which a server lacks: it runs an older version",
+                "upgrade all servers; until then use mode=paramserver.bsp()",
             )
         case Reason.GONE:
             return errors.Gone(_cause(refusal), refusal.hint, version=refusal.version)

@@ -348,15 +348,15 @@ class CatalogueLeader:
             if model.pinned is not None and model.pinned.session == session:
                 self.renewed(LeaseKey(model.model, 0, model.pinned.number, pin=True))
 
-    async def cut(self, caller: Caller) -> Cut:
-        """Everything as it is at one moment. The pins are the caller's."""
+    async def cut(self, caller: Caller, only: ModelId | None = None) -> Cut:
+        """Everything, or only that model, as it is at one moment. The pins are the caller's."""
         leadership = self.require_leadership()
         self._authenticate(caller)
         if leadership.cuts is None:
             raise Refusal(Reason.NOT_READY, "this server cannot reach other nodes")
         renewing = asyncio.create_task(self._keep_pins(caller.session))
         try:
-            cut = await leadership.cuts.take(caller.session)
+            cut = await leadership.cuts.take(caller.session, only)
         finally:
             renewing.cancel()
         self._renew_pins(caller.session)

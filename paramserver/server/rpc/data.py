@@ -329,6 +329,8 @@ class DataService:
                 if_newer_than=request.if_newer_than if request.HasField("if_newer_than") else None,
                 codec=enum_value(Codec, "codec", request.codec or Codec.FP32),
                 part=request.part,
+                min_clocks=tuple(request.min_clocks),
+                pin=request.pin,
             )
         )
         place = self._turns.join() if request.patient else None

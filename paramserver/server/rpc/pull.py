@@ -55,6 +55,8 @@ class Wanted:
     if_newer_than: int | None = None
     codec: Codec = Codec.FP32
     part: int = 0
+    min_clocks: tuple[int, ...] = ()
+    pin: int = 0
 
     def of(self, block: int) -> BlockRead:
         return BlockRead(
@@ -65,6 +67,8 @@ class Wanted:
             version=self.version if self.exact else None,
             min_version=None if self.exact else self.version,
             part=self.part,
+            min_clocks=self.min_clocks,
+            pin=self.pin,
         )
 
 
@@ -115,6 +119,7 @@ class Puller:
                     age_ms=age_ms,
                     scalars=value.scalars,
                     records=value.records,
+                    clocks=value.clocks,
                     payload=b"" if encoded is None else encoded.payload,
                 )
 
@@ -235,7 +240,7 @@ def checked(wanted: Wanted) -> Wanted:
     if wanted.exact and (wanted.linearizable or wanted.bounded_ms):
         field = "linearizable" if wanted.linearizable else "bounded_ms"
         raise invalid(field, "min_version as well, because an exact version is the same on every replica", "version")
-    if wanted.part and not wanted.exact:
+    if wanted.part and not (wanted.exact or wanted.pin):
         raise invalid("part", "0, or an exact version with it", wanted.part)
     if wanted.linearizable and wanted.bounded_ms:
         raise invalid("bounded_ms", "0, as linearizable is set", wanted.bounded_ms)

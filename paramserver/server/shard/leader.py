@@ -17,6 +17,7 @@ from paramserver.consensus.core.interface import GroupId, NodeId, Payload, Repli
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, WorkerThreads
 from paramserver.server.shard.aggregation import SUM_THREAD, GradientAggregator, view_changed
+from paramserver.server.shard.async_pushes import aggregator_for
 from paramserver.server.shard.divergence import DivergenceMonitor
 from paramserver.server.shard.effects import Effects
 from paramserver.server.shard.encodings import EncodedBlock
@@ -468,7 +469,7 @@ class ShardLeader:
             if model in self._aggregators:
                 self._aggregators[model].resync()
             else:
-                self._aggregators[model] = GradientAggregator(shard, self, window=self.options.window_blocks)
+                self._aggregators[model] = aggregator_for(shard, self, window=self.options.window_blocks)
 
     def _handle_result(self, result: Any) -> int | None:
         """Handle one result. Returns the model whose window may have moved, if any."""
@@ -495,7 +496,7 @@ class ShardLeader:
         if shard is None:
             self._forget(answer.model)
         elif aggregator is None:
-            self._aggregators[answer.model] = GradientAggregator(shard, self, window=self.options.window_blocks)
+            self._aggregators[answer.model] = aggregator_for(shard, self, window=self.options.window_blocks)
         elif answer.steps:
             aggregator.steps_changed()
         else:

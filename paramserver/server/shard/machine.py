@@ -40,6 +40,7 @@ from paramserver.server.shard.rank_values import AddGathered, PutState, ValuesRe
 from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Result, Stored, Updated
 from paramserver.server.shard.state import Shard, new_shard
 from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Hold, Pin, RateFrom
+from paramserver.wire import clocks
 from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
 from paramserver.wire.plan import decode_plan
@@ -141,21 +142,29 @@ class ShardMachine:
             return _rejected(command, RejectReason.NOT_HERE)
         if not info.is_open:
             return _rejected(command, RejectReason.NOT_OPEN)
-        version = found.published[index].version
-        match self._step_order(version, command.step):
+        version, ticks = found.published[index].version, found.published[index].clocks
+        rank = command.contributors.bit_length() - 1  # the only one, if the model is asynchronous
+        if ticks and (command.contributors.bit_count() != 1 or rank >= len(ticks)):
+            return _rejected(command, RejectReason.CONTRIBUTORS, version)
+        match self._step_order(ticks[rank] if ticks else version, command.step):
             case StepOrder.BEHIND:
                 return Duplicate(model=command.model, block=command.block, step=command.step, version=version)
             case StepOrder.AHEAD:
                 return _rejected(command, RejectReason.AHEAD, version)
         if command.view != info.view.number or not info.is_of(command.step):
             return _rejected(command, RejectReason.VIEW, version)
-        if command.contributors != info.contributors or command.count != info.count or not info.enough:
+        expected = info.contributors & 1 << rank if ticks else info.contributors
+        if command.contributors != expected or command.count != info.count or not info.enough:
             return _rejected(command, RejectReason.CONTRIBUTORS, version)
         spec = info.create.spec
         codec = info.codec_of(command.block, spec.log_codec)
         if command.elements != found.elements(index) or command.codec is not codec or not _fits(command, spec):
             return _rejected(command, RejectReason.MALFORMED, version)
-        if info.steps.holds(command.step):
+        if ticks:
+            if min(ticks) < clocks.floor(spec, command.step):
+                return _rejected(command, RejectReason.AHEAD, version)
+            found.tick(index, rank)
+        elif info.steps.holds(command.step):
             return _rejected(command, RejectReason.HELD, version)
         if command.kind is PushKind.GRADIENT:
             now = found.update(index, command)
@@ -330,9 +339,9 @@ class ShardMachine:
             return self._answer(found, ok=True)  # a repetition: the change is here already
         same = steps.hold if steps.hold is not None and steps.hold.number == command.number else None
         # A hold never moves to an earlier step: another group may have passed that step already, which is why it was
-        # raised.
+        # raised. In an asynchronous model nothing is held: a rate takes effect when it arrives.
         earliest = max(found.highest_version, same.step if same is not None else 0)
-        if command.step < earliest:
+        if command.step < earliest and not found.info.create.spec.mode.asynchronous:
             answer = self._answer(
                 found, ok=False, reason=RejectReason.PASSED, message=f"step {earliest} is the first that can be"
             )
@@ -374,7 +383,7 @@ class ShardMachine:
             return self._answer(found, ok=True)
         same = steps.pin if steps.pin is not None and steps.pin.number == command.number else None
         earliest = max(found.highest_version, same.step if same is not None else 0)
-        if command.step < earliest:
+        if command.step < earliest and not found.info.create.spec.mode.asynchronous:
             answer = self._answer(
                 found, ok=False, reason=RejectReason.PASSED, message=f"step {earliest} is the first that can be"
             )
@@ -409,7 +418,9 @@ class ShardMachine:
             if isinstance(command, AddGathered):
                 found.values = found.values.with_gathered(command, info.contributors, found.published[0].version)
             else:
-                found.values = found.values.with_state(command, info.steps.pin)
+                kept = found.kept[0]
+                ticks = () if kept is None else found.clocks_in(kept.scalars)
+                found.values = found.values.with_state(command, info.steps.pin, ticks)
         except ValuesRejected as error:
             return self._answer(found, ok=False, reason=RejectReason.TOO_MANY, message=str(error))
         return Answer(model=command.model, ok=True)

@@ -112,8 +112,8 @@ class RankValues:
             raise ValuesRejected(f"more than {limit} within {GATHER_STEPS_KEPT + 1} steps")
         return replace(self, gathered=kept)
 
-    def with_state(self, command: PutState, pin: Pin | None) -> RankValues:
-        """Raises ValuesRejected."""
+    def with_state(self, command: PutState, pin: Pin | None, clocks: tuple[int, ...] = ()) -> RankValues:
+        """`clocks`: of the pinned first block of an asynchronous model. Raises ValuesRejected."""
         _check_size(command, STATE_BYTES_MAX)
         if len({command.key, *(record.key for record in self.records)}) > KEYS_MAX:
             raise ValuesRejected(f"more than {KEYS_MAX} kinds of state")
@@ -122,6 +122,8 @@ class RankValues:
         own[command.step] = Record(*owner, command.step, command.value)
         steps = sorted(own)
         pinned = [step for step in steps if pin is not None and step <= pin.step][-1:]
+        if clocks:  # other blocks may be one step behind the first
+            pinned = [step for step in steps if step <= clocks[command.rank]][-2:]
         others = (record for record in self.records if (record.key, record.rank) != owner)
         return replace(self, records=(*others, *(own[step] for step in sorted({*pinned, *steps[-RECORDS_KEPT:]}))))
 

@@ -7,6 +7,7 @@ and the caller sets deadlines. Runs on the host's thread, and reads only publish
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -14,7 +15,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.encodings import Encodings
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.state import Shard
+from paramserver.server.shard.state import Kept, Shard
 from paramserver.wire.checksum import crc32c
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import Reason, Refusal, invalid
@@ -35,6 +36,10 @@ class BlockRead:
     min_version: int | None = None
     part: int = 0
     """0: its weights; n: the optimizer's n-th array, which only a pinned version has."""
+    min_clocks: tuple[int, ...] = ()
+    """In an asynchronous model: by rank, how many pushes the block must contain."""
+    pin: int = 0
+    """In an asynchronous model: the number of the pin whose state is read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +53,7 @@ class Value:
     """The block holds buffers, and is sent as fp32 whatever codec is asked for."""
     records: bool = False
     """The version is pinned, and the shard keeps tracked state."""
+    clocks: tuple[int, ...] = ()
 
     @property
     def payload(self) -> memoryview:
@@ -111,6 +117,8 @@ class Reads:
 
     def _read(self, shard: Shard, index: int, want: BlockRead, wake: Callable[[], None]) -> Value | Waiter:
         block = shard.published[index]
+        if (block.clocks and want.version is None) or want.min_clocks or want.pin:
+            return self._read_asynchronous(shard, index, want, wake)
         if want.version is not None and (pinned := _pinned(shard, index, want)) is not None:
             return pinned
         if want.part:
@@ -135,6 +143,24 @@ class Reads:
         return self._wait(
             want, want.version if want.version is not None else want.min_version or 0, block.version, wake
         )
+
+    def _read_asynchronous(self, shard: Shard, index: int, want: BlockRead, wake: Callable[[], None]) -> Value | Waiter:
+        block = shard.published[index]
+        if not block.clocks or len(want.min_clocks) not in (0, len(block.clocks)):
+            raise invalid("min_clocks", "one per rank of an asynchronous model", f"{len(want.min_clocks)}, or a pin")
+        if want.min_version is None:
+            raise invalid("version", "min_version together with min_clocks or pin", want.version)
+        if want.pin:
+            _check_part(shard, index, want.part)
+            before, kept, after = shard.info.steps.pin, shard.kept[index], shard.info.steps.pin
+            if before is None or before != after or before.number != want.pin or kept is None:
+                raise Refusal(Reason.GONE, f"block {want.block}: this replica does not have pin {want.pin}")
+            return _part_of(shard, kept, want.part)
+        reached = want.min_version <= block.version and all(map(operator.le, want.min_clocks, block.clocks))
+        if not reached or block.encodings is None:
+            return self._wait(want, max(want.min_version, block.version + 1), block.version, wake)
+        self._note_served(want, block.version)
+        return Value(block.version, block.encodings, clocks=block.clocks)
 
     def _find(self, want: BlockRead, *, certain: bool) -> tuple[Shard, int]:
         shard = self._machine.shards.get(want.model)
@@ -242,13 +268,19 @@ def _pinned(shard: Shard, index: int, want: BlockRead) -> Value | None:
     """The pinned version, if it is the wanted one; None if there is none (yet). Raises `Refusal` for a part that the
     optimizer does not have."""
     kept = shard.kept[index]
-    if want.part > shard.slots_of(index):
-        raise invalid("part", f"0 to {shard.slots_of(index)} with this optimizer", want.part)
-    if kept is None or kept.version != want.version:
-        return None
-    if not want.part:
+    _check_part(shard, index, want.part)
+    return None if kept is None or kept.version != want.version else _part_of(shard, kept, want.part)
+
+
+def _check_part(shard: Shard, index: int, part: int) -> None:
+    if part > shard.slots_of(index):
+        raise invalid("part", f"0 to {shard.slots_of(index)} with this optimizer", part)
+
+
+def _part_of(shard: Shard, kept: Kept, part: int) -> Value:
+    if not part:
         return Value(kept.version, Encodings(kept.weights, kept.crc), kept.scalars, records=bool(shard.values.records))
-    array = kept.slots[want.part - 1]
+    array = kept.slots[part - 1]
     return Value(kept.version, Encodings(array, crc32c(array.data.cast("B"))), kept.scalars)
 
 

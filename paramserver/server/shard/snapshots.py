@@ -235,7 +235,14 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
         raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: {len(numbers)} scalars")
     shard.private[index] = Private(slots, numbers, epoch, parts or 1)
     shard.published[index] = Published(
-        version, weights, crc, previous, previous_crc, known, norm=shard.norm_in(numbers)
+        version,
+        weights,
+        crc,
+        previous,
+        previous_crc,
+        known,
+        norm=shard.norm_in(numbers),
+        clocks=shard.clocks_in(numbers),
     )
     if kept_kind == _SAME:
         shard.kept[index] = Kept(version, weights, crc, slots, numbers)

@@ -14,6 +14,10 @@ class Spectator:
         """A rank's first block of a step has arrived. `first`, `last`: of all ranks. Only the leader that owns the
         model's first block tells of it, so that each step counts once."""
 
+    def applied_late(self, model: int, rank: int, staleness: int) -> None:
+        """A push to an asynchronous model was applied to the first block, `staleness` updates after the version that
+        its gradient was computed from."""
+
     def proposed(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
         """A command is proposed; what is returned is called with its outcome in place of `done`."""
         return done

@@ -20,6 +20,7 @@ from paramserver.server.shard.copy_on_write import BorrowedBlock, CopyOnWriteCos
 from paramserver.server.shard.encodings import Encodings
 from paramserver.server.shard.rank_values import NO_VALUES, RankValues
 from paramserver.server.shard.step_state import NO_STEPS, Pin, RateFrom, Steps
+from paramserver.wire import clocks
 from paramserver.wire.block_runs import Runs, runs_of
 from paramserver.wire.checksum import block_digest, crc32c
 from paramserver.wire.codecs import Codec
@@ -58,7 +59,7 @@ class ShardInfo:
             members = tuple(range(spec.ranks))
         object.__setattr__(self, "members", members)
         object.__setattr__(self, "contributors", sum(1 << rank for rank in members))
-        object.__setattr__(self, "count", sum(map(self.weight_of, members)))
+        object.__setattr__(self, "count", 1 if spec.mode.asynchronous else sum(map(self.weight_of, members)))
 
     def weight_of(self, rank: int) -> int:
         return self.view.weights[rank] if self.view.weights else 1
@@ -114,6 +115,8 @@ class Published:
     """`weights` in the codecs that were asked for; dropped with the version."""
     norm: float = NO_NORM
     """Of the step that made this version, for ranks that push it again. A copy of the block's first scalar."""
+    clocks: tuple[int, ...] = ()
+    """In asynchronous training: by rank, the pushes that this version contains. A copy of the block's last scalars."""
 
     def __post_init__(self) -> None:
         if self.encodings is None and self.weights is not None:
@@ -215,6 +218,9 @@ class Shard:
     def norm_in(self, scalars: tuple[float, ...]) -> float:
         return scalars[0] if self.info.create.spec.param_groups else NO_NORM
 
+    def clocks_in(self, scalars: tuple[float, ...]) -> clocks.Clocks:
+        return clocks.in_scalars(self.info.create.spec, scalars)
+
     def elements(self, index: int) -> int:
         return self.info.layout.block_elements(self.info.create.first_block + index)
 
@@ -227,6 +233,9 @@ class Shard:
         parts = (*range(1 + self.slots_of(block - self.info.create.first_block)), NEXT_WEIGHTS_PART) if wanted else (0,)
         if part not in parts or len(scalars) != numbers:
             return f"part {part} with {len(scalars)} numbers"
+        spec = self.info.create.spec
+        if spec.mode.asynchronous and (part == NEXT_WEIGHTS_PART or not clocks.are_valid(scalars[-spec.ranks :])):
+            return "an unfinished step or invalid clocks of an asynchronous model"
         if scalars and self.info.create.spec.param_groups and not groups.are_valid(scalars):
             return "numbers that are not a norm and counts of updates"
         return ""
@@ -281,7 +290,9 @@ class Shard:
             self._release(index, (*_buffers(self.published[index]), *before.slots))
             self.private[index] = Private(slots, scalars or first_scalars, epoch, parts=1)
         norm = self.norm_in(self.private[index].scalars)
-        self.published[index] = Published(self.info.first_version, weights, crc32c(weights.data.cast("B")), norm=norm)
+        ticks = self.clocks_in(self.private[index].scalars)
+        version = sum(ticks) if ticks else self.info.first_version
+        self.published[index] = Published(version, weights, crc32c(weights.data.cast("B")), norm=norm, clocks=ticks)
 
     def open(self, epoch: int) -> None:
         """Take no more initial values. From here on digests are comparable between replicas."""
@@ -295,15 +306,17 @@ class Shard:
 
     def set_steps(self, steps: Steps) -> None:
         if steps.pin != self.info.steps.pin:
+            # A reader that sees one pin before and after it reads `kept` has read that pin's blocks.
+            self.info = replace(self.info, steps=replace(self.info.steps, pin=None))
             # Before the pin becomes visible, so that whoever sees it finds the blocks that have reached it.
             self.kept = [self._pinned(index, steps.pin) for index in range(len(self.published))]
         self.info = replace(self.info, steps=steps)
 
     def _pinned(self, index: int, pin: Pin | None) -> Kept | None:
         """The block, if it is at the pinned version or the one before. It is kept by reference; the next update writes
-        elsewhere."""
+        elsewhere. An asynchronous model is kept as it is when the pin arrives (Y4 one-moment)."""
         block, private = self.published[index], self.private[index]
-        if pin is None or block.version not in (pin.step - 1, pin.step) or block.weights is None:
+        if pin is None or block.weights is None or not (block.clocks or block.version in (pin.step - 1, pin.step)):
             return None
         return Kept(block.version, block.weights, block.crc, private.slots, private.scalars)
 
@@ -315,12 +328,13 @@ class Shard:
         out = self._fresh(block)
         slots_out = self._slots_out(index, private)
         own, grouped = command.learning_rate, command.grouped
+        before, ticks = clocks.split(self.info.create.spec, private.scalars)
         update = Update(
             weights=block.weights,
             gradient=command.values,
             count=self.info.divisor,
             slots=private.slots,
-            scalars=private.scalars,
+            scalars=before,
             out=out,
             slots_out=slots_out,
             learning_rate=self.info.steps.rate_at(command.step) if own is None else own,
@@ -332,7 +346,7 @@ class Shard:
             scalars = groups.update_block(self.info.layout, command.block, update, plan, grouped.absent, grouped.norm)
         if slots_out is not private.slots:
             self._release(index, private.slots)
-        self.private[index] = Private(slots_out, scalars, private.initial_epoch, private.parts)
+        self.private[index] = Private(slots_out, (*scalars, *ticks), private.initial_epoch, private.parts)
         return self._publish(index, out, crc32c(out.data.cast("B")))
 
     def pass_over(self, index: int, norm: float | None = None) -> Published:
@@ -343,6 +357,12 @@ class Shard:
         if block.weights is None:
             raise ValueError("a block without weights has no next version")
         return self._publish(index, block.weights, block.crc, block.encodings)
+
+    def tick(self, index: int, rank: int) -> None:
+        """Count a push of that rank. The caller then makes the block's next version, which publishes the clock."""
+        scalars = list(self.private[index].scalars)
+        scalars[rank - self.info.create.spec.ranks] += 1
+        self.private[index] = replace(self.private[index], scalars=tuple(scalars))
 
     def _fresh(self, block: Published) -> Flat:
         """New memory for the next version, which no other thread can see yet."""
@@ -366,12 +386,13 @@ class Shard:
         version = before.version + 1
         known = (*before.digests[1 - DIGESTS_KEPT :], (version, self.state_digest(index, version, weights)))
         norm = self.norm_in(self.private[index].scalars)
-        now = Published(version, weights, crc, before.weights, before.crc, known, encodings, norm)
+        ticks = self.clocks_in(self.private[index].scalars) if before.clocks else ()
+        now = Published(version, weights, crc, before.weights, before.crc, known, encodings, norm, ticks)
         if now.encodings is not None and not self.info.layout.holds_buffers(self.info.create.first_block + index):
             for codec in self.wanted:
                 now.encodings.make(codec)
         self.published[index] = now
-        if self.info.steps.pin is not None and version <= self.info.steps.pin.step:
+        if self.info.steps.pin is not None and version <= self.info.steps.pin.step and not ticks:
             self.kept[index] = self._pinned(index, self.info.steps.pin)
         return now
 

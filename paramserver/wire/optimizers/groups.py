@@ -11,6 +11,7 @@ from itertools import groupby
 
 import numpy as np
 
+from paramserver.wire import clocks
 from paramserver.wire.codecs import Encoded, Values, floats
 from paramserver.wire.frames import NO_NORM, STEP_MAX, is_norm
 from paramserver.wire.layout import Layout
@@ -21,9 +22,10 @@ from paramserver.wire.plan import Plan
 
 def first_scalars(layout: Layout, block: int) -> tuple[float, ...]:
     """The scalars of a block before its first update, for any model."""
+    zero_clocks = (0.0,) * clocks.count(layout.spec)
     if not layout.spec.param_groups:
-        return tuple(layout.spec.optimizer.scalars.values())
-    return (NO_NORM,) + (0.0,) * len(layout.tensors_in(block))
+        return (*layout.spec.optimizer.scalars.values(), *zero_clocks)
+    return (NO_NORM,) + (0.0,) * len(layout.tensors_in(block)) + zero_clocks
 
 
 def are_valid(scalars: tuple[float, ...]) -> bool:

@@ -112,7 +112,7 @@ def changed(said: dict[str, Any], *where: Any) -> dict[str, Any]:
     ("change", "message"),
     [
         (("kind", "something else"), "not a paramserver checkpoint"),
-        (("version", 5), "version 5; this program reads 1 to 4"),
+        (("version", 99), "version 99; this program reads 1 to"),
         (("unfinished", [[0, 1 << 40]]), "invalid blocks of an unfinished step"),
         (("unfinished", [[0, 1]]), "'unfinished/0' is missing"),
         (("step", -1), "invalid steps or digests"),

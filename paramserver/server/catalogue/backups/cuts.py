@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
+from paramserver.server.catalogue.backups.pins import PINS_MAX
 from paramserver.server.catalogue.commands import PinModel, TakeCut
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
@@ -59,23 +60,26 @@ class Cuts:
         self._turn = asyncio.Lock()
         self._number = 0
 
-    async def take(self, session: SessionId) -> Cut:
-        """The pins are that session's, and replace those of an earlier cut of its. Raises `Refusal`; asked again, it
-        takes another one."""
+    async def take(self, session: SessionId, only: ModelId | None = None) -> Cut:
+        """The pins are that session's, and replace those of an earlier cut of its. `only`: cut this model alone. Raises
+        `Refusal`; asked again, it takes another one."""
         async with self._turn:
             self._number += 1
-            groups = _groups(self._machine.models)
-            _check_free(self._machine.models, session)
+            groups = _groups(self._models(only))
+            _check_free(self._models(only), session)
+            others = sum(one.pinned is not None and one.model != only for one in self._machine.models.values())
+            if only is not None and others >= PINS_MAX:
+                raise Refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's limit")
             # Before anything stands still: a group without a leader would only hold the others up.
             leaders = await _all(self._node_client.look(group) for group in groups)
             try:
                 async with asyncio.timeout(STILL_S):
                     paused = await _all(self._node_client.pause(one, self._number) for one in leaders)
-                    if _groups(self._machine.models) != groups:
+                    if _groups(self._models(only)) != groups:
                         raise _again("a model was created or deleted in the meantime")
-                    cut = await self._pin(session, paused)
+                    cut = await self._pin(session, paused, only)
                     pinned = [cut.models[model] for model in sorted(cut.pinned) if model in cut.models]
-                    await _all(self._placed(one) for one in pinned if any(lease.held for lease in one.leases))
+                    await _all(self._placed(one) for one in pinned if _may_advance(one))
             except TimeoutError:
                 raise _again(f"the groups could not all be paused within {STILL_S:g} s") from None
             finally:
@@ -87,19 +91,22 @@ class Cuts:
                 await self._placed(one)
             return cut
 
+    def _models(self, only: ModelId | None) -> Mapping[ModelId, Model]:
+        return {model: one for model, one in self._machine.models.items() if only in (None, model)}
+
     async def _resume(self, leaders: Iterable[ObservedGroup]) -> list[BaseException]:
         """Of groups that did not stand still all the time: why."""
         calls = (self._node_client.resume(one, self._number) for one in leaders)
         return [one for one in await asyncio.gather(*calls, return_exceptions=True) if isinstance(one, BaseException)]
 
-    async def _pin(self, session: SessionId, paused: Iterable[Mapping[ModelId, int]]) -> Cut:
+    async def _pin(self, session: SessionId, paused: Iterable[Mapping[ModelId, int]], only: ModelId | None) -> Cut:
         """A block at the highest version has it from all ranks, so every rank had begun that step: the other blocks get
         there by themselves."""
         steps: dict[ModelId, int] = {}
         for versions in paused:
             for model, version in versions.items():
                 steps[model] = max(version, steps.get(model, 0))
-        trained = _trained(self._machine.models)
+        trained = _trained(self._models(only))
         await self._commit(
             TakeCut(session, tuple(PinModel(one.model, one.generation, steps.get(one.model, 0)) for one in trained))
         )
@@ -128,6 +135,12 @@ class Cuts:
 
 def _trained(models: Mapping[ModelId, Model]) -> list[Model]:
     return [one for one in models.values() if one.open and not one.loading and one.spec.mode is not Mode.PUBLISHED]
+
+
+def _may_advance(model: Model) -> bool:
+    """Whether its pin must be placed during the pause. The pin of an asynchronous model names no version, so a late
+    one would go unnoticed (Y4 one-moment)."""
+    return model.spec.mode.asynchronous or any(lease.held for lease in model.leases)
 
 
 def _groups(models: Mapping[ModelId, Model]) -> tuple[GroupId, ...]:

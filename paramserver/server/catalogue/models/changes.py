@@ -7,6 +7,9 @@ sequence number is not checked a second time. Must not know: how commands travel
 
 from __future__ import annotations
 
+from typing import Protocol
+
+from paramserver.server.catalogue.backups.cuts import Cut
 from paramserver.server.catalogue.commands import ChangeRate, PinModel, ReleasePin
 from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.ranks.leases import LeaseKey
@@ -20,10 +23,14 @@ from paramserver.wire.frames import STEP_MAX
 from paramserver.wire.spec import Mode, float32, rate_problems
 
 
+class ChangesHost(ClientRequests, Protocol):
+    async def cut(self, caller: Caller, only: ModelId | None = None) -> Cut: ...
+
+
 class Changes:
     """All methods raise `Refusal`."""
 
-    def __init__(self, leader: ClientRequests) -> None:
+    def __init__(self, leader: ChangesHost) -> None:
         self._leader = leader
 
     async def set_learning_rate(
@@ -42,9 +49,12 @@ class Changes:
                 f"model {found.spec.name!r} has parameter groups, whose hyperparameters are sent with each push",
                 hint="pass hyperparameters= to push_pull(), or change optimizer.param_groups in PyTorch",
             )
+        if found.spec.mode.asynchronous and from_step is not None:
+            raise no_common_step(found, "from_step", "the new rate then applies to all later pushes")
         if not self._leader.answered(caller):
             await reconciler.until(model, lambda now: True if now.rate_under_way is None else None)
-            from_step = await self._first_step(reconciler, found, from_step, field="from_step", soon=1)
+            if not found.spec.mode.asynchronous:
+                from_step = await self._first_step(reconciler, found, from_step, field="from_step", soon=1)
         change = ChangeRate(model, generation, float32(learning_rate), from_step or 0)
         number = (await self._leader.commit_for(caller, change)).value
 
@@ -65,6 +75,8 @@ class Changes:
             raise Refusal(
                 Reason.CONFLICT, f"model {found.spec.name!r} has no initial values yet, so there is nothing to save"
             )
+        if found.spec.mode.asynchronous:
+            return await self._pin_at_one_moment(caller, found, step)
         if not self._leader.answered(caller):
             step = await self._first_step(reconciler, found, step, field="step", soon=0)
         number = (await self._leader.commit_for(caller, PinModel(model, generation, step or 0))).value
@@ -76,6 +88,15 @@ class Changes:
             return now.pin if now.pin.stage is PinStage.PLACED else None
 
         return await reconciler.until(model, placed)
+
+    async def _pin_at_one_moment(self, caller: Caller, model: Model, step: int | None) -> Pin:
+        """The blocks of an asynchronous model share no version, so its groups pause for the pin (Y4 one-moment)."""
+        if step is not None:
+            raise no_common_step(model, "step", "the model is then saved as it is now")
+        found = (await self._leader.cut(caller, model.model)).models.get(model.model)
+        if found is None or found.pin is None:
+            raise Refusal(Reason.NOT_FOUND, f"model {model.spec.name!r} was deleted meanwhile", field="model")
+        return found.pin
 
     async def release_pin(self, caller: Caller, model: ModelId, generation: int, number: int) -> None:
         self._leader.require_leadership()
@@ -110,6 +131,15 @@ class Changes:
                 version=earliest,
             )
         return from_step
+
+
+def no_common_step(model: Model, field: str, otherwise: str) -> Refusal:
+    return Refusal(
+        Reason.INVALID,
+        f"{field}: model {model.spec.name!r} is asynchronous, so each rank is at a step of its own",
+        field=field,
+        hint=f"omit {field}; {otherwise}",
+    )
 
 
 def other_generation(model: Model, generation: int) -> Refusal:

@@ -18,6 +18,7 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
             "mode",
             "min_workers",
             "grace_ms",
+            "staleness",
             "reduction",
             "non_finite",
             "block_bytes",

@@ -1,0 +1,238 @@
+"""Handles the pushes of an asynchronous model at a group's leader. Nothing is summed: each frame becomes a command.
+
+Apply decides by the block's clocks whether a command counts (Y1 one-clock-per-rank). This code only avoids needless
+commands and limits memory. A push is acknowledged from applied state, with the block's newest weights, once the block
+has the push and its rank may compute the next step (Y3 bounded-staleness).
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.runtime.interface import Outcome, Refused
+from paramserver.server.shard.aggregation import SUM_THREAD, AggregatorHost, GradientAggregator, view_changed
+from paramserver.server.shard.encodings import EncodedBlock
+from paramserver.server.shard.open_sum import Complete, OpenSum, SumFailure, Summed
+from paramserver.server.shard.results import Duplicate, Rejected, Updated
+from paramserver.server.shard.state import Published, Shard, ShardInfo
+from paramserver.server.shard.streams import PushStream, StreamState
+from paramserver.wire import clocks
+from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
+from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
+from paramserver.wire.plan import decode_plan
+
+
+@dataclass(slots=True, eq=False)
+class _Push:
+    """One block of one rank's push, from its admission until it is applied."""
+
+    rank: int
+    index: int
+    step: int
+    base_version: int | None
+    command: Complete | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Waiter:
+    stream: PushStream
+    step: int
+    wants_weights: bool
+    status: BlockStatus
+
+
+def aggregator_for(shard: Shard, leader: AggregatorHost, *, window: int) -> GradientAggregator:
+    kind = AsyncPushes if shard.info.create.spec.mode.asynchronous else GradientAggregator
+    return kind(shard, leader, window=window)
+
+
+class AsyncPushes(GradientAggregator):
+    """For one model. `window`: how many blocks of each rank may be between admission and apply."""
+
+    def __init__(self, shard: Shard, leader: AggregatorHost, *, window: int) -> None:
+        self._pushes: dict[int, dict[int, _Push]] = {}
+        """By rank and block index."""
+        self._waiters: dict[int, dict[int, _Waiter]] = {}
+        """By block index and rank."""
+        self._unlogged: list[_Push] = []
+        """Pushes that the log was too busy to take."""
+        self._alone: dict[int, ShardInfo] = {}
+        super().__init__(shard, leader, window=window)
+
+    def drop(self) -> None:
+        for pushes in self._pushes.values():
+            for push in tuple(pushes.values()):
+                self._forget(push)
+        self._waiters.clear()
+        self._unlogged.clear()
+        self._alone.clear()
+
+    def drained(self) -> bool:
+        encoded = all(push.command is not None for pushes in self._pushes.values() for push in pushes.values())
+        return encoded and not self._unlogged
+
+    # --- admission
+
+    def _judge(self, stream: PushStream, frame: PushFrame) -> bool:
+        index, rank, step = self._checked(frame), stream.rank, frame.step
+        now = self.shard.published[index].clocks
+        if step > now[rank]:
+            raise clocks.gap(f"block {frame.block}", rank, now[rank], step)
+        waiter = self._waiters.get(index, {}).get(rank)
+        if waiter is not None and waiter.stream is stream:
+            raise invalid("block", "a response to a block before its next push", f"block {frame.block} again")
+        pushes = self._pushes.setdefault(rank, {})
+        if (earlier := pushes.get(index)) is not None and earlier.step < now[rank]:
+            return False  # it is applied, and `applied` is about to hear of it
+        if step < now[rank]:
+            self._leader.count("pushes_duplicate")
+        elif earlier is not None:
+            self._leader.count("pushes_repeated")
+        elif self._admits(index, step, now, len(pushes)):
+            self._begin(_Push(rank, index, step, frame.base_version), frame)
+        else:
+            return False
+        status = BlockStatus.DUPLICATE if step < now[rank] else BlockStatus.APPLIED
+        wants = frame.want_weights or stream.hello.want_weights
+        self._waiters.setdefault(index, {})[rank] = _Waiter(stream, step, wants, status)
+        self._acknowledge(index)
+        return True
+
+    def _checked(self, frame: PushFrame) -> int:
+        index = super()._checked(frame)
+        if frame.hold or frame.kind is PushKind.RELEASE:
+            raise invalid("hold", "none, because an asynchronous model has no sums to hold", "a hold or a release")
+        if decode_plan(frame.plan, self.info.create.spec).max_grad_norm is not None:
+            raise invalid("max_grad_norm", "none, because an asynchronous model has no mean gradient", "a limit")
+        return index
+
+    def _admits(self, index: int, step: int, now: clocks.Clocks, in_flight: int) -> bool:
+        """Take space in the node's window if the push may be logged now. Each rank always gets space for one block."""
+        if not self._leader.takes or in_flight >= self._window or min(now) < clocks.floor(self.info.create.spec, step):
+            return False
+        return self._leader.sum_window.take(self._bytes_of(index), always=not in_flight, later=self._leader.look_again)
+
+    def _begin(self, push: _Push, frame: PushFrame) -> None:
+        self._pushes[push.rank][push.index] = push
+        self._leader.count("pushes_taken")
+        alone = OpenSum(self._info_of(push.rank), frame.block, push.step, frame.plan)
+        self._leader.effects.post(
+            self._leader.run,
+            SUM_THREAD,
+            lambda: alone.take(push.rank, frame),
+            lambda outcome: self._encoded(push, outcome),
+        )
+
+    def _info_of(self, rank: int) -> ShardInfo:
+        """The shard as if this rank were its only member, so that a sum is complete with the rank's contribution."""
+        if rank not in self._alone:
+            view = self.info.view
+            epochs = tuple(epoch if other == rank else 0 for other, epoch in enumerate(view.lease_epochs))
+            self._alone[rank] = replace(self.info, view=replace(view, lease_epochs=epochs))
+        return self._alone[rank]
+
+    # --- the log
+
+    def _is_open(self, push: _Push) -> bool:
+        return self._pushes[push.rank].get(push.index) is push
+
+    def _forget(self, push: _Push) -> None:
+        del self._pushes[push.rank][push.index]
+        for look_again in self._leader.sum_window.give(self._bytes_of(push.index)):
+            self._leader.effects.post(look_again)
+
+    def _encoded(self, push: _Push, outcome: Summed | SumFailure | None) -> None:
+        if self._is_open(push) and isinstance(outcome, Summed):
+            push.command = outcome.complete()
+            self._log(push)
+        elif self._is_open(push) and isinstance(outcome, SumFailure):
+            self._leader.count(f"pushes_refused_{outcome.refusal.reason.value.lower()}")
+            self._leader.count(f"rejected_model_{self.info.create.model}_rank_{push.rank}")
+            self._forget(push)
+            if (waiter := self._waiters.get(push.index, {}).pop(push.rank, None)) is not None:
+                self._leader.end(waiter.stream, outcome.refusal)
+            self.try_all_held()
+        self._leader.effects.flush()
+
+    def _log(self, push: _Push) -> None:
+        def done(outcome: Outcome) -> None:
+            if self._is_open(push) and isinstance(outcome, Refused):
+                if outcome.busy:
+                    self._unlogged.append(push)
+                elif outcome.full:
+                    self._leader.count("pushes_refused_disk_full")
+                    self.end_all(disk_full(self._leader.group))
+                else:
+                    self.end_all(self._leader.not_leader())
+            self._leader.effects.flush()
+
+        if self._is_open(push) and push.command is not None:
+            self._leader.effects.post(self._leader.propose, push.command.payload, push.command.crc, done)
+
+    def propose_again(self) -> None:
+        waiting, self._unlogged = self._unlogged, []
+        for push in waiting:
+            self._log(push)
+
+    # --- results
+
+    def applied(self, result: Updated | Duplicate | Rejected) -> None:
+        index = self.info.index_of(result.block)
+        if index is None:
+            return
+        if isinstance(result, Rejected):
+            self._rejected(result)
+            return
+        self._versions[index] = max(self._versions[index], result.version)
+        if isinstance(result, Duplicate):
+            return  # the push was settled when its first command was applied
+        rank = result.contributors.bit_length() - 1
+        push = self._pushes.get(rank, {}).get(index)
+        if push is not None and push.step <= result.step:
+            self._forget(push)
+            if push.base_version is not None:
+                missed = max(0, result.version - 1 - push.base_version)
+                self._leader.spectator.applied_late(result.model, rank, missed)
+        self._acknowledge(index)
+
+    def _rejected(self, result: Rejected) -> None:
+        """The pushes of earlier views were dropped with those views."""
+        if result.view != self.info.view.number:
+            return
+        self._leader.count("updates_refused")
+        if (number := self.shard.info.view.number) != result.view:
+            self.end_all(view_changed(number))
+        else:
+            self._leader.alarm(f"apply refused what this leader proposed: {result.message}")
+            self.end_all(Refusal(Reason.INTERNAL, result.message))
+
+    def _acknowledge(self, index: int) -> None:
+        waiters, now = self._waiters.get(index), self.shard.published[index]
+        for rank, waiter in tuple(waiters.items()) if waiters else ():
+            if self._is_due(rank, waiter.step, now.clocks):
+                del self._waiters[index][rank]
+                self._respond(index, waiter, now)
+
+    def _is_due(self, rank: int, step: int, now: clocks.Clocks) -> bool:
+        return now[rank] > step and min(now) >= clocks.floor(self.info.create.spec, step + 1)
+
+    def _respond(self, index: int, waiter: _Waiter, now: Published) -> None:
+        block, stream, encodings = self.info.create.first_block + index, waiter.stream, now.encodings
+
+        def reply(encoded: EncodedBlock | None) -> None:
+            if stream.state is StreamState.OPEN:
+                frame = self._frame(block, waiter.step, now.version, waiter.status, encoded)
+                self._leader.effects.post(stream.sink.reply, replace(frame, clocks=now.clocks))
+
+        def made(encoded: EncodedBlock) -> None:
+            reply(encoded)
+            self._leader.effects.flush()
+
+        codec = self.info.codec_of(block, stream.hello.weights_codec)
+        if not waiter.wants_weights or encodings is None:
+            reply(None)
+        elif (encoded := encodings.ready(codec)) is not None:
+            reply(encoded)
+        else:
+            self._leader.effects.post(self._leader.run, SUM_THREAD, lambda: encodings.make(codec), made)

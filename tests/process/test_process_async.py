@@ -1,0 +1,287 @@
+"""ASP and SSP through the NumPy and asyncio clients, on real servers.
+
+In the counting load, rank r adds 1 to the elements r, r + RANKS, ... with every push. The weights therefore show how
+often each block has applied each rank's pushes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tarfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver import errors
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.processes import Child
+from paramserver.v1 import paramserver_pb2 as pb
+from tests.process import raw_client
+from tests.process.small import SMALL
+from tests.process.test_process_upgrade import CALM
+
+COMPAT = Path(__file__).resolve().parents[1] / "compat"
+RANKS, BLOCKS = 4, 6
+ZEROS = {"w": np.zeros(BLOCKS * raw_client.BLOCK_ELEMENTS, np.float32)}
+WORKER = """
+import sys
+import paramserver
+from tests.process.test_process_async import RANKS, count_up
+servers, name, rank, steps, session = sys.argv[1:]
+with paramserver.connect(servers, timeout=100, session_file=session) as client:
+    count_up(client.model(name, rank=int(rank)), int(steps))
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(options=ServerOptions(flags=(*SMALL.flags, *CALM))) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster):
+    with paramserver.connect(cluster.endpoints, timeout=100) as connected:
+        yield connected
+
+
+def counter(client, name, mode, rank=None, ranks=RANKS, **options):
+    options = {"optimizer": paramserver.sgd(1.0), "block_bytes": 4096, "initial": ZEROS, **options}
+    return client.model(name, ZEROS, mode=mode, ranks=ranks, rank=rank, **options)
+
+
+def one_more(rank):
+    gradient = np.zeros_like(ZEROS["w"])
+    gradient[rank::RANKS] = -1
+    return {"w": gradient}
+
+
+def counts(weights):
+    """By block and rank."""
+    values = weights["w"].reshape(BLOCKS, -1, RANKS)
+    assert (values == values[:, :1]).all()
+    return values[:, 0].astype(int)
+
+
+def count_up(model, steps, after_step=lambda: None):
+    """Push until `steps`, and check every weights that are read against the mode's guarantees."""
+    weights = model.pull()
+    for step in model.steps(steps):
+        seen = counts(weights)
+        assert weights.clocks == tuple(seen.min(axis=0))
+        assert weights.versions == tuple(seen.sum(axis=1))
+        assert seen[:, model.rank].min() == step
+        assert model.spec.mode.name == "ASP" or seen.min() >= step - model.spec.staleness
+        if step % 3:
+            weights = model.push_pull(one_more(model.rank)).result()
+        else:
+            model.push(one_more(model.rank)).result()
+            weights = model.pull()
+        after_step()
+
+
+def newest(model):
+    return model.pull(consistency=paramserver.LINEARIZABLE)
+
+
+def push_to_first_group(cluster, client, name, rank, step):
+    """As a worker that dies in the middle of a push, and whose rank becomes free. Returns the blocks that it pushed."""
+    with raw_client.Client(cluster, "half").open_session() as raw:
+        model = raw.call("DescribeModel", pb.DescribeModelRequest(name=name))
+        claim, shard = raw.claim_rank(model, rank), model.shards[0]
+        blocks = range(shard.first_block, shard.first_block + shard.blocks)
+
+        def push(_):
+            stream = raw.ranked(model, shard.group, rank, claim)
+            for block in blocks:
+                stream.push(block, step, raw_client.block_of(one_more(rank)["w"], block))
+            stream.finish()
+
+        try:
+            raw.following_leaders(push)
+        finally:
+            raw.command(
+                "ReleaseRank", pb.ReleaseRankRequest, model=model.model, rank=rank, lease_epoch=claim.lease_epoch
+            )
+    return list(blocks)
+
+
+@pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(2)], ids=str)
+def test_every_push_counts_once_while_a_leader_and_a_worker_are_killed(cluster, client, mode, tmp_path):
+    name, steps = f"counting {mode}", 60
+    reader = counter(client, name, mode)
+    command = [sys.executable, "-c", WORKER, cluster.endpoints, name, "3", str(steps), str(tmp_path / "session")]
+    worker = cluster.start_child(name, command)
+    with ThreadPoolExecutor(3) as pool:
+        # The threads keep pace with the process, so that both kills happen during training.
+        ready = threading.Event()
+        work = [pool.submit(count_up, client.model(name, rank=rank), steps) for rank in (0, 1)]
+        work.append(pool.submit(count_up, client.model(name, rank=2), steps, lambda: ready.wait(100)))
+        try:
+            cluster.wait_for(lambda: newest(reader).clocks[3] or None, "a push of the worker process", 100)
+        finally:
+            ready.set()
+        worker.kill()
+        killed = cluster.leader_of(reader.groups[0])
+        cluster.kill(killed)
+        worker = cluster.start_child(f"{name} again", command)
+        for one in work:
+            one.result()
+    cluster.start_server(killed)
+    assert worker.wait(100) == 0, worker.last_words()
+    assert (counts(newest(reader)) == steps).all()
+    assert cluster.command("health", "--wait", "60").returncode == 0
+
+
+def test_a_rank_waits_in_ssp_and_names_the_slow_ranks(client):
+    fast, slow = (counter(client, "bounded", paramserver.ssp(2), rank, ranks=2) for rank in (0, 1))
+    for _ in range(2):
+        fast.push_pull(one_more(0)).result()
+    with pytest.raises(errors.DeadlineExceeded, match="staleness 2 needs 1 step of every rank, and rank 1 had fewer"):
+        fast.push_pull(one_more(0), timeout=0.3).result()
+    slow.push(one_more(1)).result()
+    assert fast.wait().clocks == (3, 1)
+
+
+def test_half_a_push_stays_through_save_and_load_and_the_next_worker_completes_it(cluster, client, tmp_path):
+    model = counter(client, "half", paramserver.asp(), 0, optimizer=paramserver.momentum(1.0, 0.0))
+    pushed = push_to_first_group(cluster, client, "half", 1, 0)
+    weights = model.push_pull(one_more(0)).result()
+    expected = np.array([[1, block in pushed, 0, 0] for block in range(BLOCKS)])
+    assert 0 < len(pushed) < BLOCKS
+    assert (counts(weights) == expected).all()
+    assert model.pull(if_newer_than=weights.version) is None
+    assert model.save(tmp_path / "half.npz").step == 1
+    model.close()
+    client.load(tmp_path / "half.npz")
+    successor = client.model("half", rank=1)
+    assert (counts(successor.pull()) == expected).all()
+    assert successor.step == 0
+    assert successor.push(one_more(1)).result().duplicates == len(pushed)
+    assert (counts(successor.pull(if_newer_than=1)) == [1, 1, 0, 0]).all()
+    assert client.model("half", rank=0).step == 1
+
+
+def test_a_checkpoint_during_training_is_of_one_moment(client, tmp_path):
+    models = [counter(client, "saved", paramserver.asp(), rank) for rank in range(2)]
+    saved = threading.Event()
+
+    def train(model):
+        while not saved.is_set():
+            model.push(one_more(model.rank)).result()
+
+    with ThreadPoolExecutor(2) as pool:
+        work = [pool.submit(train, model) for model in models]
+        try:
+            client.model("saved").pull(min_version=4)
+            client.save("saved", tmp_path / "saved.npz")
+        finally:
+            saved.set()
+    assert [one.result() for one in work] == [None, None]
+    client.load(tmp_path / "saved.npz", name="loaded")
+    weights = client.model("loaded").pull()
+    assert weights.version >= 4
+    assert weights.versions == tuple(counts(weights).sum(axis=1))
+    assert np.ptp(counts(weights), axis=0).max() <= 1
+
+
+def test_each_push_has_its_own_hyperparameters_and_a_new_rate_applies_to_slow_ranks(client):
+    fast, slow = (counter(client, "rates", paramserver.asp(), rank) for rank in (0, 1))
+    count_up(fast, 3)
+    fast.set_learning_rate(4.0)
+    assert (counts(slow.push_pull(one_more(1)).result()) == [3, 4, 0, 0]).all()
+    first, second = (counter(client, "plans", paramserver.asp(), rank, param_groups=[]) for rank in (0, 1))
+    first.push(one_more(0), hyperparameters={"lr": 2}).result()
+    assert (counts(second.push_pull(one_more(1), hyperparameters={"lr": 3}).result()) == [2, 3, 0, 0]).all()
+
+
+def test_asyncio_workers_take_any_free_rank(cluster):
+    async def train(client):
+        model = await counter(client, "awaited", paramserver.asp(), "any")
+        for _ in range(3):
+            await model.push_pull(one_more(model.rank))
+        return model
+
+    async def main():
+        async with paramserver.aio.connect(cluster.endpoints, timeout=100) as one:
+            async with paramserver.aio.connect(cluster.endpoints, timeout=100) as other:
+                model, _ = await asyncio.gather(train(one), train(other))
+                return await model.pull(consistency=paramserver.LINEARIZABLE)
+
+    assert (counts(asyncio.run(main())) == [3, 3, 0, 0]).all()
+
+
+def test_what_needs_a_common_step_is_rejected_by_name(client, tmp_path):
+    for wrong in (-1, 1.5, True, None):
+        with pytest.raises(errors.InvalidArgument, match=r"staleness .*expected an integer from 0"):
+            paramserver.ssp(wrong)
+    with pytest.raises(errors.InvalidArgument, match=r"max_grad_norm.*clip_norm"):
+        counter(client, "rejecting", paramserver.asp(), 0, max_grad_norm=1.0)
+    with pytest.raises(errors.InvalidArgument, match="fixed ranks"):
+        counter(client, "rejecting", paramserver.ssp(1), "any")
+    model = counter(client, "rejecting", paramserver.ssp(1), 0)
+    with pytest.raises(errors.SpecMismatch, match="staleness 1, but the request has staleness 2"):
+        counter(client, "rejecting", paramserver.ssp(2))
+    for call, words in (
+        (lambda: model.pull(version=0), "version=0.*asynchronous"),
+        (lambda: model.save(tmp_path / "no.npz", step=5), "step: .*asynchronous"),
+        (lambda: model.set_learning_rate(0.1, from_step=5), "from_step: .*asynchronous"),
+        (lambda: model.gather(1, step=0), "gather.*asynchronous"),
+        (lambda: model.push(one_more(0), step=1), "step 1 cannot be pushed"),
+    ):
+        with pytest.raises(errors.ParameterServerError, match=words):
+            call()
+    assert model.push_pull(one_more(0)).result().clocks == (1, 0, 0, 0)
+
+
+def test_a_gap_in_a_clock_is_rejected_by_the_servers(cluster, client):
+    reader = counter(client, "gap", paramserver.asp())
+    with pytest.raises(grpc.RpcError, match="rank 2 pushed step 1, but its next step is 0") as caught:
+        push_to_first_group(cluster, client, "gap", 2, 1)
+    assert raw_client.detail(caught.value).reason == "FAR_AHEAD"
+    assert not counts(newest(reader)).any()
+
+
+def test_a_second_process_with_one_rank_is_rejected_or_fences_the_first(cluster, client):
+    first = counter(client, "twice", paramserver.asp(), 0)
+    count_up(first, 2)
+    with paramserver.connect(cluster.endpoints) as other, pytest.raises(errors.RankTaken, match="rank 0"):
+        other.model("twice", rank=0)
+    second = client.model("twice", rank=0)  # the same session takes the rank over, as after a restart
+    with pytest.raises(errors.RankTaken, match="taken over"):
+        first.push_pull(one_more(0)).result()
+    assert (counts(second.push_pull(one_more(0)).result()) == [3, 0, 0, 0]).all()
+
+
+def test_the_modes_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
+    with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
+        stored.extractall(tmp_path / "release", filter="data")
+    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
+    with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
+        with paramserver.connect(cluster.endpoints, timeout=100) as client:
+            for node in cluster.servers:
+                for mode in (paramserver.asp(), paramserver.ssp(1)):
+                    with pytest.raises(errors.FailedPrecondition, match=r"needs (asp|ssp).*older version"):
+                        counter(client, "new", mode)
+                healthy = cluster.command("health", "--wait", "60", "--without", str(node))
+                assert healthy.returncode == 0, healthy.stdout + healthy.stderr
+                replaced = cluster.servers[node]
+                assert replaced.terminate(60) == 0
+                cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
+                cluster.start_server(node)
+            assert cluster.command("health", "--wait", "60").returncode == 0
+            count_up(counter(client, "new", paramserver.asp(), 0), 2)
+            client.save("new", tmp_path / "new.npz")
+        for call, words in (("model('new')", "mode: expected one of"), ("load(sys.argv[2])", "upgrade paramserver")):
+            script = f"import paramserver, sys; paramserver.connect(sys.argv[1]).{call}"
+            command = [sys.executable, "-c", script, cluster.endpoints, str(tmp_path / "new.npz")]
+            old = cluster.start_child(f"old client {call[:4]}", command, older)
+            assert old.wait(60) == 1
+            assert words in old.last_words() + old.output()

@@ -1,0 +1,154 @@
+"""A handle of an asynchronous model. Its `step` is its rank's clock, which is independent of the blocks' versions.
+
+A step is pushed and resent as in synchronous training. What differs is where a restarted rank resumes (Y2
+half-a-push), and which weights it reads: the newest that contain its own pushes and, in SSP, enough of the other ranks'
+(Y3 bounded-staleness).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+from paramserver.wire import clocks
+from paramserver.wire.frames import SKIPPED, BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.wire.listing import listed
+from paramserver.wire.spec import Mode
+from paramserver.worker.cluster.rank_lease import RankLease
+from paramserver.worker.consistency import ANY, LINEARIZABLE, Consistency
+from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
+from paramserver.worker.pull.puller import PulledBlock, Want
+from paramserver.worker.push.engine import ABSENT_HINT, Arrived, Engine, StepInFlight, mark
+from paramserver.worker.push.group_step import GroupStep, ranges
+
+
+class AsyncGroupStep(GroupStep):
+    """`base_version`: of the first block, as the rank last read it. `seen`: the state in each block's response."""
+
+    def __init__(self, *, rank: int, base_version: int | None, **step: Any) -> None:
+        super().__init__(**step)
+        self._rank = rank
+        self._base_version = base_version
+        self.seen: dict[int, PulledBlock] = {}
+
+    def _frame(self, block: int) -> PushFrame:
+        frame = super()._frame(block)
+        return frame if block else replace(frame, base_version=self._base_version)
+
+    def _check_version(self, frame: BlockFrame) -> None:
+        acknowledges = frame.status in (BlockStatus.APPLIED, BlockStatus.DUPLICATE)
+        if not acknowledges or len(frame.clocks) != self._layout.spec.ranks or frame.clocks[self._rank] <= self.step:
+            raise ProtocolError(f"a server responded to step {self.step} with {frame.status.name} at {frame.clocks}")
+        if frame.clocks[self._rank] > self.step + 1:
+            raise StepPassed(
+                f"block {frame.block} has {frame.clocks[self._rank]} steps of rank {self._rank}, but this process "
+                f"pushed step {self.step}",
+                "check that no other process uses this rank, then restart this worker to resume at the rank's step",
+            )
+        if frame.block in self._unacknowledged:
+            self.seen[frame.block] = PulledBlock(frame.version, clocks=frame.clocks)
+
+
+class AsyncEngine(Engine):
+    _base_version: int | None = None
+    _clocks: clocks.Clocks = ()
+    """As this handle last saw them."""
+
+    async def _first_step(self, lease: RankLease) -> int:
+        """The claim has fenced the rank's earlier process in every group, so its clocks no longer change."""
+        found = await self._puller.states(consistency=LINEARIZABLE)
+        self._note(found, with_weights=False)
+        return self._clocks[lease.rank]
+
+    @property
+    def can_hold(self) -> bool:
+        return False
+
+    def _group_step(self, **step: Any) -> GroupStep:
+        return AsyncGroupStep(rank=self._held().rank, base_version=self._base_version, **step)
+
+    # --- the end of a step
+
+    async def _fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
+        try:
+            if flight.tensors is not None:
+                got = await self._puller.pull(self._want(flight.step + 1), flight.tensors.flat, missing)
+                self._finish(flight, got)
+        except ParameterServerError as error:
+            self._fail(error)
+
+    def _finish(self, flight: StepInFlight, pulled: dict[int, PulledBlock] | None = None) -> None:
+        parts = [part for part in flight.parts.values() if isinstance(part, AsyncGroupStep)]
+        got = {block: one for part in parts for block, one in part.seen.items()} | (pulled or {})
+        self._note(got, with_weights=flight.tensors is not None)
+        self.step, flight.version = flight.step + 1, min(got.values()).version
+        self.norm = SKIPPED if parts[0].kind is PushKind.SKIP else flight.control.norm
+        if flight.tensors is not None:
+            mark(flight.tensors, got)
+        if not flight.done.done():
+            flight.done.set_result(None)
+
+    def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
+        self._clocks = clocks.lowest(one.clocks for one in got.values())
+        if len(got) == self.layout.blocks:
+            self._seen = max(self._seen, min(got.values()).version)
+        if with_weights and 0 in got:
+            self._base_version = got[0].version
+
+    # --- pulling
+
+    def _want(self, step: int, min_version: int = 0, consistency: Consistency = ANY) -> Want:
+        """Weights with which this rank may compute `step`."""
+        spec, least = self.model.spec, clocks.floor(self.model.spec, step)
+        wanted = () if self.rank is None else tuple(step if rank == self.rank else least for rank in range(spec.ranks))
+        return Want(None, max(min_version, self._seen), consistency, min_clocks=wanted)
+
+    async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
+        await self.pull(tensors)
+
+    async def pull(
+        self,
+        tensors: Arrived,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency = ANY,
+        if_newer_than: int | None = None,
+        blocks: Collection[int] | None = None,
+    ) -> Arrived | None:
+        """Pull each block as a replica has it now. Returns None unless all blocks are above `if_newer_than`, because
+        half a push can leave some blocks ahead for good."""
+        self.check()
+        if version is not None:
+            raise InvalidArgument(
+                f"version={version}: model {self.model.spec.name!r} is asynchronous, so its blocks share no version",
+                "omit version=, or pass min_version=",
+            )
+        least = min_version or 0
+        if if_newer_than is not None:
+            if min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
+                return None
+            least = max(least, if_newer_than + 1)
+        got = await self._puller.pull(self._want(self.step, least, consistency), tensors.flat, blocks)
+        self._note(got, with_weights=True)
+        return mark(tensors, got)
+
+    # --- why it waits
+
+    def why(self) -> str:
+        return "; ".join(part for part in (super().why(), self._stragglers()) if part)
+
+    def _why_incomplete(self, flight: StepInFlight, waiting: list[int]) -> list[str]:
+        return [f"step {flight.step} is not acknowledged in block{'s' * (len(waiting) > 1)} {ranges(waiting)}"]
+
+    def _stragglers(self) -> str:
+        spec = self.model.spec
+        least = clocks.floor(spec, self.step + self.in_flight)
+        slow = [rank for rank, clock in enumerate(self._clocks) if clock < least and rank != self.rank]
+        if spec.mode is not Mode.SSP or self.rank is None or not slow:
+            return ""
+        return (
+            f"staleness {spec.staleness} needs {least} step{'s' * (least > 1)} of every rank, and "
+            f"rank{'s' * (len(slow) > 1)} {listed(slow, ', ')} had fewer when last seen ({ABSENT_HINT})"
+        )
