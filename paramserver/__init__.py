@@ -32,11 +32,13 @@ if TYPE_CHECKING:
         Subscriber,
         Tensors,
         Weights,
+        asp,
         bounded,
         bsp,
         connect,
         replay,
         rounds,
+        ssp,
     )
 
 _HOMES = {
@@ -66,6 +68,7 @@ _HOMES = {
     "adam": "paramserver.wire.optimizers",
     "adamw": "paramserver.wire.optimizers",
     "aio": "",
+    "asp": "paramserver.worker",
     "bounded": "paramserver.worker",
     "bsp": "paramserver.worker",
     "connect": "paramserver.worker",
@@ -76,6 +79,7 @@ _HOMES = {
     "replay": "paramserver.worker",
     "rmsprop": "paramserver.wire.optimizers",
     "rounds": "paramserver.worker",
+    "ssp": "paramserver.worker",
     "sgd": "paramserver.wire.optimizers",
     "torch": "",
     "transformers": "",
@@ -108,6 +112,7 @@ __all__ = [
     "adam",
     "adamw",
     "aio",
+    "asp",
     "bounded",
     "bsp",
     "connect",
@@ -118,6 +123,7 @@ __all__ = [
     "rmsprop",
     "rounds",
     "sgd",
+    "ssp",
 ]
 
 

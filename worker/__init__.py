@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from paramserver.worker.publish.subscriber import Subscriber, Weights
     from paramserver.worker.push.handover import Handover
     from paramserver.worker.replaying import replay
-    from paramserver.worker.spec import Spec, bsp, rounds
+    from paramserver.worker.spec import Spec, asp, bsp, rounds, ssp
     from paramserver.worker.tensors import Contributed, Pushed, Tensors
 
 # Read when grpc is imported, which something in this package does first. With it, gRPC's handlers run in every process
@@ -45,9 +45,11 @@ _HOMES = {
     "Subscriber": "paramserver.worker.publish.subscriber",
     "Tensors": "paramserver.worker.tensors",
     "Weights": "paramserver.worker.publish.subscriber",
+    "asp": "paramserver.worker.spec",
     "bsp": "paramserver.worker.spec",
     "replay": "paramserver.worker.replaying",
     "rounds": "paramserver.worker.spec",
+    "ssp": "paramserver.worker.spec",
     "Contributed": "paramserver.worker.tensors",
 }
 
@@ -67,12 +69,14 @@ __all__ = [
     "Subscriber",
     "Tensors",
     "Weights",
+    "asp",
     "bounded",
     "bsp",
     "connect",
     "errors",
     "replay",
     "rounds",
+    "ssp",
 ]
 
 

@@ -109,6 +109,8 @@ class _ModeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeW
     ELASTIC: _Mode.ValueType  # 2
     PUBLISHED: _Mode.ValueType  # 3
     ROUNDS: _Mode.ValueType  # 4
+    ASP: _Mode.ValueType  # 50
+    SSP: _Mode.ValueType  # 51
 
 class Mode(_Mode, metaclass=_ModeEnumTypeWrapper):
     """Who contributes to a step. Unspecified: FIXED, every rank."""
@@ -118,6 +120,8 @@ FIXED: Mode.ValueType  # 1
 ELASTIC: Mode.ValueType  # 2
 PUBLISHED: Mode.ValueType  # 3
 ROUNDS: Mode.ValueType  # 4
+ASP: Mode.ValueType  # 50
+SSP: Mode.ValueType  # 51
 global___Mode = Mode
 
 class _NodeState:
@@ -518,6 +522,7 @@ class ModelSpec(google.protobuf.message.Message):
     MODE_FIELD_NUMBER: builtins.int
     MIN_WORKERS_FIELD_NUMBER: builtins.int
     GRACE_MS_FIELD_NUMBER: builtins.int
+    STALENESS_FIELD_NUMBER: builtins.int
     name: builtins.str
     ranks: builtins.int
     reduction: global___Reduction.ValueType
@@ -531,6 +536,8 @@ class ModelSpec(google.protobuf.message.Message):
     """not FIXED: with fewer no step is made"""
     grace_ms: builtins.int
     """ROUNDS: how long a round waits for the others once so many are ready"""
+    staleness: builtins.int
+    """SSP: how many steps a rank may be ahead of the slowest"""
     @property
     def tensors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TensorSpec]: ...
     @property
@@ -549,9 +556,10 @@ class ModelSpec(google.protobuf.message.Message):
         mode: global___Mode.ValueType = ...,
         min_workers: builtins.int = ...,
         grace_ms: builtins.int = ...,
+        staleness: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["optimizer", b"optimizer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block_bytes", b"block_bytes", "grace_ms", b"grace_ms", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "tensors", b"tensors"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["block_bytes", b"block_bytes", "grace_ms", b"grace_ms", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]) -> None: ...
 
 global___ModelSpec = ModelSpec
 
@@ -2038,6 +2046,7 @@ class PushHeader(google.protobuf.message.Message):
     HOLD_FIELD_NUMBER: builtins.int
     NORM_FIELD_NUMBER: builtins.int
     VIEW_FIELD_NUMBER: builtins.int
+    BASE_VERSION_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     kind: global___PushKind.ValueType
@@ -2060,6 +2069,8 @@ class PushHeader(google.protobuf.message.Message):
     """RELEASE: the norm of the whole mean gradient; -1: skip the step"""
     view: builtins.int
     """RELEASE: the view whose sums gave `norm`; 0: it holds for every view"""
+    base_version: builtins.int
+    """ASP, SSP: the version of this block that the gradient was computed from; for metrics"""
     @property
     def hello(self) -> global___PushHello: ...
     @property
@@ -2084,9 +2095,13 @@ class PushHeader(google.protobuf.message.Message):
         hold: builtins.bool = ...,
         norm: builtins.float | None = ...,
         view: builtins.int = ...,
+        base_version: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_norm", b"_norm", "hello", b"hello", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "absent", b"absent", "block", b"block", "codec", b"codec", "crc", b"crc", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "norm", b"norm", "part", b"part", "plan", b"plan", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "base_version", b"base_version", "hello", b"hello", "norm", b"norm"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "codec", b"codec", "crc", b"crc", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "norm", b"norm", "part", b"part", "plan", b"plan", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_base_version", b"_base_version"]) -> typing.Literal["base_version"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
 
 global___PushHeader = PushHeader
@@ -2130,6 +2145,7 @@ class BlockHeader(google.protobuf.message.Message):
     HOLDS_FIELD_NUMBER: builtins.int
     RECORDS_FIELD_NUMBER: builtins.int
     IDENTICAL_FIELD_NUMBER: builtins.int
+    CLOCKS_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     version: builtins.int
@@ -2156,6 +2172,10 @@ class BlockHeader(google.protobuf.message.Message):
     def lane(self) -> global___LaneOffer:
         """and nothing else: the first reply to a hello or pull with `lane`, where this server has one"""
 
+    @property
+    def clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """ASP, SSP: by rank, the pushes that this version of the block contains"""
+
     def __init__(
         self,
         *,
@@ -2174,9 +2194,10 @@ class BlockHeader(google.protobuf.message.Message):
         holds: builtins.bool = ...,
         records: builtins.bool = ...,
         identical: builtins.bool = ...,
+        clocks: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_norm", b"_norm", "lane", b"lane", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "age_ms", b"age_ms", "block", b"block", "codec", b"codec", "crc", b"crc", "holds", b"holds", "identical", b"identical", "lane", b"lane", "norm", b"norm", "records", b"records", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "age_ms", b"age_ms", "block", b"block", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "holds", b"holds", "identical", b"identical", "lane", b"lane", "norm", b"norm", "records", b"records", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
 
 global___BlockHeader = BlockHeader
@@ -2221,6 +2242,8 @@ class PullRequest(google.protobuf.message.Message):
     PATIENT_FIELD_NUMBER: builtins.int
     LANE_FIELD_NUMBER: builtins.int
     LANE_KEY_FIELD_NUMBER: builtins.int
+    MIN_CLOCKS_FIELD_NUMBER: builtins.int
+    PIN_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2249,9 +2272,16 @@ class PullRequest(google.protobuf.message.Message):
     """
     lane_key: builtins.bytes
     """of a lane that an earlier pull left open: it may be offered again"""
+    pin: builtins.int
     @property
     def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """sorted, without repeats; empty: all of this group"""
+
+    @property
+    def min_clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """ASP, SSP; both need min_version. min_clocks: by rank, wait until the block contains so many pushes. pin: read what the
+        pin of this number keeps.
+        """
 
     def __init__(
         self,
@@ -2272,9 +2302,11 @@ class PullRequest(google.protobuf.message.Message):
         patient: builtins.bool = ...,
         lane: builtins.int = ...,
         lane_key: builtins.bytes = ...,
+        min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
+        pin: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "if_newer_than", b"if_newer_than", "min_version", b"min_version", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "pin", b"pin", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_if_newer_than", b"_if_newer_than"]) -> typing.Literal["if_newer_than"] | None: ...
     @typing.overload
