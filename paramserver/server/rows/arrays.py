@@ -1,0 +1,117 @@
+"""The arrays that hold a part's rows, and the loops over them.
+
+The *fingerprint* of a set of rows is the sum, modulo 2**64, of a hash of each row's key, step and values. It does not
+depend on row numbers, the fingerprints of parts add up to the table's, and a step adjusts it only for the rows that it
+writes.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.server.rows.index import Index
+from paramserver.server.rows.memory import reserved
+from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.tables.keys import (
+    CHUNK_VALUES,
+    GOLDEN,
+    HASH,
+    HASHES_END,
+    Hashes,
+    Positions,
+    as_items,
+    initial_rows,
+    mixed,
+)
+from paramserver.wire.tables.optimizers import Rule, updated
+from paramserver.wire.tables.pages import STEP
+from paramserver.wire.tables.spec import TableSpec
+
+FREE = -1
+"""The step of a row number whose row was evicted."""
+
+
+@lru_cache(maxsize=64)
+def _multipliers(width: int) -> npt.NDArray[np.uint32]:
+    return mixed(np.arange(1, width + 1, dtype=HASH)).astype(np.uint32) | np.uint32(1)
+
+
+def fingerprint_of(hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat) -> int:
+    """The fingerprint of these rows."""
+    multipliers = _multipliers(values.shape[1]).astype(HASH)
+    sums = np.einsum("ij,j->i", values.view(np.uint32), multipliers, dtype=HASH)
+    return int(mixed((sums + steps.view(HASH) * GOLDEN) ^ hashes).sum())
+
+
+class RowArrays:
+    """Rows by row number. Not thread-safe."""
+
+    def __init__(self, spec: TableSpec, capacity: int) -> None:
+        self.spec = spec
+        self.index = Index(capacity)
+        self.hashes = self.index.hashes
+        self.steps: npt.NDArray[np.int64] = reserved((len(self.hashes),), STEP)
+        """The step that last updated each row."""
+        self.values: Flat = reserved((len(self.hashes), spec.width), FLOAT)
+        self.used = 0
+        """Row numbers from here on have never held a row."""
+        self.fingerprint = 0
+        self._free: Positions = reserved((capacity,), np.int32)
+        self._free_count = 0
+
+    def __len__(self) -> int:
+        return self.used - self._free_count
+
+    def allocate(self, count: int) -> Positions:
+        """Row numbers for `insert`."""
+        reused = min(count, self._free_count)
+        self._free_count -= reused
+        fresh = np.arange(self.used, self.used + count - reused, dtype=np.int32)
+        self.used += len(fresh)
+        return np.concatenate([self._free[self._free_count : self._free_count + reused], fresh])
+
+    def insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64] | int, values: Flat | None) -> None:
+        """Store new rows. Without `values` they get their initial weights. Missing optimizer state is zero."""
+        if values is None:
+            values = initial_rows(self.spec, hashes)
+        if values.shape[1] < self.spec.width:
+            values = np.concatenate([values, np.zeros((len(rows), self.spec.width - self.spec.dim), FLOAT)], axis=1)
+        self.hashes[rows], self.steps[rows] = hashes, steps
+        as_items(self.values)[rows] = as_items(np.ascontiguousarray(values))
+        self.index.add(rows)
+        self._account(fingerprint_of(hashes, self.steps.take(rows), values))
+
+    def remove(self, rows: Positions) -> None:
+        self._account(-fingerprint_of(self.hashes.take(rows), self.steps.take(rows), self.values.take(rows, axis=0)))
+        self.index.remove(rows)
+        self.steps[rows] = FREE
+        self._free[self._free_count : self._free_count + len(rows)] = rows
+        self._free_count += len(rows)
+
+    def gather(self, rows: Positions, hashes: Hashes, out: Flat) -> None:
+        """Write the weights of these rows to `out`, and the initial weights where the row is -1."""
+        missing = np.flatnonzero(rows < 0)
+        as_items(out)[:] = as_items(self.values[:, : self.spec.dim])[np.maximum(rows, 0)]
+        as_items(out)[missing] = as_items(initial_rows(self.spec, hashes[missing]))
+
+    def update(self, rule: Rule, step: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat) -> None:
+        """Update distinct rows, except where the row is -1. `before` receives what `gather` gave until now."""
+        self.gather(rows, hashes, before)
+        if len(rows) and rows.min() < 0:
+            stored = rows >= 0
+            rows, hashes, gradients = rows[stored], hashes[stored], gradients[stored]
+        size = max(1, CHUNK_VALUES // self.spec.width)
+        for start in range(0, len(rows), size):
+            part = slice(start, start + size)
+            old = self.values.take(rows[part], axis=0)
+            new = updated(rule, old, gradients[part])
+            self._account(-fingerprint_of(hashes[part], self.steps.take(rows[part]), old))
+            self._account(fingerprint_of(hashes[part], np.full(len(new), step, STEP), new))
+            as_items(self.values)[rows[part]] = as_items(new)
+        self.steps[rows] = step
+
+    def _account(self, change: int) -> None:
+        self.fingerprint = (self.fingerprint + change) % HASHES_END

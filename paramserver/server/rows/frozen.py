@@ -1,0 +1,99 @@
+"""A part's rows by row number as they were at one moment, while training updates them in place.
+
+Before a row first changes, the store calls `keep`, which copies it. Copying chunks instead would copy nearly all of
+them in one step. A reader takes no lock: it reads the live arrays first, and then replaces every row that has been
+kept, which includes any row that changed while it was reading.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import tempfile
+from pathlib import Path
+from typing import IO
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.server.rows.arrays import RowArrays
+from paramserver.server.rows.memory import reserved
+from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.tables.keys import HASH, Hashes, Positions, as_items
+from paramserver.wire.tables.pages import STEP
+
+MEMORY_BYTES = 64 << 20
+"""The values of kept rows beyond this size go to a temporary file."""
+
+
+class FrozenRows:
+    """One thread at a time may call `keep`, and any thread may read."""
+
+    def __init__(self, live: RowArrays, spill: Path | None) -> None:
+        self.used = used = live.used
+        self._live = live
+        self._spill = spill
+        self._row_bytes = 4 * live.spec.width
+        self._places: Positions = reserved((used,), np.int32)
+        """By row number: the position among the kept rows plus one, or 0."""
+        self._hashes: Hashes = reserved((used,), HASH)
+        self._steps: npt.NDArray[np.int64] = reserved((used,), STEP)
+        in_memory = used if spill is None else min(used, MEMORY_BYTES // self._row_bytes)
+        self._values: Flat = reserved((in_memory, live.spec.width), FLOAT)
+        self._file: IO[bytes] | None = None
+        self.kept = 0
+
+    def keep(self, rows: Positions, from_hash: int) -> None:
+        """Copy those of these rows that have no copy yet, unless their hash is below `from_hash`. Raises OSError."""
+        rows = rows[(rows >= 0) & (rows < self.used)]
+        rows = rows[self._places.take(rows) == 0]
+        hashes = self._live.hashes.take(rows)
+        if from_hash:
+            wanted = hashes >= np.uint64(from_hash)
+            rows, hashes = rows[wanted], hashes[wanted]
+        start, stop = self.kept, self.kept + len(rows)
+        self._hashes[start:stop], self._steps[start:stop] = hashes, self._live.steps.take(rows)
+        room = self._values[start:stop]
+        self._live.values.take(rows[: len(room)], axis=0, out=room, mode="clip")
+        if len(room) < len(rows):
+            self._append(self._live.values.take(rows[len(room) :], axis=0))
+        self.kept = stop
+        self._places[rows] = np.arange(start + 1, stop + 1, dtype=np.int32)
+
+    def _append(self, values: Flat) -> None:
+        if self._file is None:
+            self._file = tempfile.TemporaryFile(dir=self._spill, buffering=0)  # noqa: SIM115
+        data = values.reshape(-1).view(np.uint8).data
+        while len(data):
+            data = data[os.write(self._file.fileno(), data) :]
+
+    def keys(self, rows: Positions | slice) -> tuple[Hashes, npt.NDArray[np.int64]]:
+        """The hashes and steps of these rows."""
+        hashes, steps = self._live.hashes[rows].copy(), self._live.steps[rows].copy()
+        changed, places = self._changed(rows)
+        hashes[changed], steps[changed] = self._hashes[places], self._steps[places]
+        return hashes, steps
+
+    def values(self, rows: Positions) -> Flat:
+        """The weights and optimizer state of these rows."""
+        values = self._live.values.take(rows, axis=0)
+        changed, places = self._changed(rows)
+        near = places < len(self._values)
+        as_items(values)[changed[near]] = as_items(self._values)[places[near]]
+        if not near.all():
+            assert self._file is not None
+            far = places[~near] - len(self._values)
+            size = (int(far.max()) + 1) * self._row_bytes
+            with mmap.mmap(self._file.fileno(), size, access=mmap.ACCESS_READ) as mapping:
+                as_items(values)[changed[~near]] = np.frombuffer(mapping, f"V{self._row_bytes}")[far]
+        return values
+
+    def _changed(self, rows: Positions | slice) -> tuple[npt.NDArray[np.intp], Positions]:
+        places = self._places[rows].copy()
+        changed = np.flatnonzero(places)
+        return changed, places[changed] - np.int32(1)
+
+    def __del__(self) -> None:
+        # Not when the view closes: a reader in another thread may still be using the file.
+        if self._file is not None:
+            self._file.close()

@@ -1,0 +1,69 @@
+"""The index from a key's hash to its row number: open addressing with linear probing, at a fixed size.
+
+A cell holds a row number plus one, or 0 if it is empty, so no key is reserved. Removal leaves no tombstones. Row
+numbers and the order of cells differ between replicas, and must not reach any result.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.server.rows.memory import reserved
+from paramserver.wire.tables.keys import GOLDEN, HASH, Hashes, Positions
+
+
+class Index:
+    """Not thread-safe."""
+
+    def __init__(self, capacity: int) -> None:
+        self.hashes: Hashes = reserved((max(capacity, 1),), HASH)
+        """By row number. The owner writes a row's hash before it calls `add`."""
+        self.cells: Positions = reserved((capacity + capacity // 2 + 2,), np.int32)
+
+    def find(self, hashes: Hashes) -> Positions:
+        """The row of each hash, or -1."""
+        return self.cells.take(self._cells_of(hashes)) - np.int32(1)
+
+    def add(self, rows: Positions) -> None:
+        """Insert rows whose hashes are distinct and not in the index."""
+        cells, entries = self._homes(self.hashes.take(rows)), rows + np.int32(1)
+        while len(entries):
+            free = self.cells.take(cells) == 0
+            self.cells[cells[free]] = entries[free]  # of several rows that want a cell, one gets it
+            lost = self.cells.take(cells) != entries
+            cells, entries = self._after(cells[lost]), entries[lost]
+
+    def remove(self, rows: Positions) -> None:
+        """Remove distinct rows that are in the index."""
+        cells = self._cells_of(self.hashes.take(rows))
+        self.cells[cells] = 0
+        # A gap would hide the entries behind it, so those are inserted again.
+        displaced = [np.empty(0, np.int32)]
+        while len(cells):
+            cells = self._after(cells)
+            cells = cells[self.cells.take(cells) != 0]
+            displaced.append(self.cells.take(cells) - np.int32(1))
+            self.cells[cells] = 0
+        self.add(np.concatenate(displaced))
+
+    def _cells_of(self, hashes: Hashes) -> npt.NDArray[np.int64]:
+        """The cell that holds each hash, or the empty cell at which its search ends."""
+        result = cells = self._homes(hashes)
+        left = np.arange(len(hashes))
+        while len(left):
+            entries = self.cells.take(cells)
+            other = np.flatnonzero((entries != 0) & (self.hashes.take(entries - 1) != hashes))
+            left, hashes, cells = left[other], hashes[other], self._after(cells[other])
+            result[left] = cells
+        return result
+
+    def _homes(self, hashes: Hashes) -> npt.NDArray[np.int64]:
+        # The top bits of a hash select the part, so they are mixed with the others first.
+        top = (hashes * GOLDEN) >> np.uint64(32)
+        return ((top * np.uint64(len(self.cells))) >> np.uint64(32)).view(np.int64)
+
+    def _after(self, cells: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+        cells = cells + 1
+        cells[cells == len(self.cells)] = 0
+        return cells

@@ -1,0 +1,28 @@
+"""Large arrays of zeros that take memory only where they are written."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import mmap
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+_MAPPED_BYTES_MIN = 1 << 20
+_HUGE_PAGES_BYTES_MIN = 8 << 20
+
+
+def reserved(shape: tuple[int, ...], dtype: npt.DTypeLike) -> npt.NDArray[Any]:
+    """An array of zeros in a mapping of its own, which returns to the system when the array is dropped.
+
+    `np.zeros` may take it from the heap, which the server keeps untrimmed."""
+    size = math.prod(shape) * np.dtype(dtype).itemsize
+    if size < _MAPPED_BYTES_MIN:
+        return np.zeros(shape, dtype)
+    mapping = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if size >= _HUGE_PAGES_BYTES_MIN:
+        with contextlib.suppress(AttributeError, OSError):  # the system has no huge pages
+            mapping.madvise(mmap.MADV_HUGEPAGE)
+    return np.frombuffer(mapping, dtype).reshape(shape)

@@ -1,0 +1,200 @@
+"""The rows of one part of a table.
+
+Invariants: a step is applied atomically and never fails for its content; a lookup changes nothing; results depend only
+on the spec and the batches, not on the part's range, the pieces, row numbers or open views.
+"""
+
+from __future__ import annotations
+
+import struct
+import threading
+from collections.abc import Sequence
+from dataclasses import astuple, replace
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.server.rows.admission import AdmissionFilter
+from paramserver.server.rows.arrays import RowArrays
+from paramserver.server.rows.expiry import EvictionLog, Expiry
+from paramserver.server.rows.state import Counters, OldWeights, StepGone, ViewLost
+from paramserver.server.rows.views import View
+from paramserver.wire.checksum import digest
+from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.tables.batches import Batch
+from paramserver.wire.tables.keys import HASH, Hashes, Positions, buckets_of, check_hashes
+from paramserver.wire.tables.optimizers import rule_of
+from paramserver.wire.tables.pages import Page
+from paramserver.wire.tables.spec import TableSpec
+
+__all__ = ["Counters", "RowStore", "StepGone", "View", "ViewLost"]
+
+
+class RowStore:
+    """Thread-safe. It reserves address space for a full part, and uses memory as rows arrive."""
+
+    def __init__(self, spec: TableSpec, buckets: range, step: int = 0) -> None:
+        capacity = spec.bucket_rows * len(buckets)
+        self.spec = spec
+        self.buckets = buckets
+        self.step = step
+        """The next step to apply, which is the version of the rows."""
+        self.counters = Counters()
+        self.arrays = RowArrays(spec, capacity)
+        self.filter = AdmissionFilter(spec, buckets)
+        self.evictions = EvictionLog(capacity, step)
+        self.previous: tuple[OldWeights, ...] | None = None
+        """What the last step changed, or None before the first step."""
+        self.lock = threading.Lock()
+        self.views: list[View] = []
+        self._expiry = Expiry(self.arrays)
+        self._bucket_rows = np.zeros(spec.buckets, np.int64)
+
+    @property
+    def fingerprint(self) -> int:
+        """A hash of all rows. Those of a table's parts add up, modulo 2**64, to a value independent of the parts."""
+        return self.arrays.fingerprint
+
+    @property
+    def full(self) -> bool:
+        """Whether some bucket admits no more rows."""
+        return bool(self._bucket_rows.max() >= self.spec.bucket_rows)
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory in use, without open views."""
+        arrays = self.arrays
+        previous = sum(old.hashes.nbytes + old.weights.nbytes for old in self.previous or ())
+        tables = arrays.index.cells.nbytes + self.filter.blocks.nbytes
+        return arrays.used * (16 + 4 * self.spec.width) + tables + previous
+
+    def digest(self) -> bytes:
+        """A digest of the step, rows and counters, which is the same on all replicas. It takes constant time."""
+        with self.lock:
+            return digest([struct.pack("<8Q", self.step, self.fingerprint, *astuple(self.counters))])
+
+    def lookup(self, hashes: Hashes, step: int | None = None, out: Flat | None = None) -> tuple[int, Flat]:
+        """The step that was read, and the weights of these keys. Raises StepGone unless `step` is None, the current
+        step or the previous one."""
+        hashes = np.ascontiguousarray(hashes, HASH)
+        out = np.empty((len(hashes), self.spec.dim), FLOAT) if out is None else out
+        with self.lock:
+            step = self.step if step is None else step
+            replaced = () if step == self.step else self.previous if step == self.step - 1 else None
+            if replaced is None:
+                raise StepGone(f"table {self.spec.name!r} is at step {self.step}, not at step {step}", self.step)
+            self.arrays.gather(self.arrays.index.find(hashes), hashes, out)
+        for old in replaced:
+            places = old.hashes.searchsorted(hashes).clip(max=len(old.hashes) - 1)
+            found = old.hashes[places] == hashes
+            out[found] = old.weights[places[found]]
+        return step, out
+
+    def apply(self, pieces: Sequence[Batch], divisor: float = 1.0, learning_rate: float | None = None) -> None:
+        """Apply one step, whose summed gradients are divided by `divisor`. Raises ValueError, before any change, if the
+        keys of the pieces do not ascend or belong to another part."""
+        hashes = np.concatenate([np.empty(0, HASH), *(piece.hashes for piece in pieces)])
+        check_hashes(self.spec, hashes, self.buckets)
+        before = np.empty((len(hashes), self.spec.dim), FLOAT)
+        with self.lock:
+            rule = rule_of(self.spec.optimizer, self.counters.updates, divisor, learning_rate)
+            rows = self.arrays.index.find(hashes)
+            admitted = self._admitted(np.flatnonzero(rows < 0), hashes, pieces)
+            rows[admitted] = new = self.arrays.allocate(len(admitted))
+            self._keep(rows)
+            if len(new):
+                self._insert(new, hashes[admitted], self.step, None)
+            start = 0
+            for piece in pieces:
+                part = slice(start, start := start + len(piece))
+                self.arrays.update(rule, self.step, rows[part], hashes[part], piece.gradients, before[part])
+            self._count(updates=1)
+            self._end_step(OldWeights(hashes, before))
+
+    def skip(self) -> None:
+        """Advance by one step without an update. Rows still expire."""
+        with self.lock:
+            self._end_step()
+
+    def view(self, spill: Path | None = None) -> View:
+        """Freeze the current step. The caller must close the view. `spill` is a directory for a temporary file."""
+        with self.lock:
+            view = View(self, spill)
+            self.views.append(view)
+            return view
+
+    def load(self, page: Page) -> None:
+        """Store the rows of a page, replacing any with the same keys. Raises ValueError, before any change, if they
+        belong to another part or do not fit."""
+        spec, name = self.spec, f"table {self.spec.name!r}"
+        check_hashes(spec, page.hashes, self.buckets)
+        if page.values.shape[1] not in (spec.dim, spec.width):
+            raise ValueError(f"{name}: expected rows of {spec.dim} values, received {page.values.shape[1]}")
+        first = page.first_block - self.filter.first_block
+        if len(page.blocks) and not 0 <= first <= len(self.filter.blocks) - len(page.blocks):
+            raise ValueError(f"{name}: the admission counts belong to another group")
+        with self.lock:
+            if len(page.steps) and not 0 <= page.steps.min() <= page.steps.max() <= self.step:
+                raise ValueError(f"{name}: a row's last update is not between step 0 and step {self.step}")
+            rows = self.arrays.index.find(page.hashes)
+            if (self._bucket_rows + self._by_bucket(page.hashes[rows < 0])).max() > spec.bucket_rows:
+                raise ValueError(f"{name}: the rows do not fit into max_rows={spec.max_rows}; use a larger max_rows")
+            if len(old := rows[rows >= 0]):
+                self._remove(old)
+                self._count(admitted=-len(old))
+            rows = self.arrays.allocate(len(rows))
+            self._keep(rows)
+            self._insert(rows, page.hashes, page.steps, page.values)
+            self.filter.blocks[first : first + len(page.blocks)] = page.blocks
+            self.counters = replace(self.counters, updates=page.updates)
+            self._expiry.forget()
+
+    def _admitted(self, new: npt.NDArray[np.intp], hashes: Hashes, pieces: Sequence[Batch]) -> npt.NDArray[np.intp]:
+        """Of the positions of keys without a row, those that get one."""
+        if self.spec.counted and len(new):
+            counts = np.concatenate([piece.counts for piece in pieces if piece.counts is not None])
+            passed = new[self.filter.passes(hashes[new], counts[new])]
+            self._count(filtered=len(new) - len(passed))
+            new = passed
+        if len(new) + self._bucket_rows.max() > self.spec.bucket_rows:
+            # In a bucket that fills up, the lowest hashes get the remaining rows.
+            buckets = buckets_of(self.spec, hashes[new])
+            earlier = np.arange(len(new)) - buckets.searchsorted(buckets)
+            fitting = new[self._bucket_rows[buckets] + earlier < self.spec.bucket_rows]
+            self._count(rejected=len(new) - len(fitting))
+            new = fitting
+        return new
+
+    def _end_step(self, *replaced: OldWeights) -> None:
+        if self.spec.expire_after_steps and len(rows := self._expiry.due(self.step)):
+            rows = rows[self.arrays.hashes[rows].argsort()]
+            evicted = OldWeights(self.arrays.hashes[rows], self.arrays.values[rows, : self.spec.dim])
+            self._remove(rows)
+            self._count(evicted=len(rows))
+            self.evictions.add(self.step, evicted.hashes)
+            replaced = (*replaced, evicted)
+        self.previous = tuple(old for old in replaced if len(old.hashes))
+        self.step += 1
+
+    def _insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64] | int, values: Flat | None) -> None:
+        self.arrays.insert(rows, hashes, steps, values)
+        self._bucket_rows += self._by_bucket(hashes)
+        self._count(rows=len(rows), admitted=len(rows))
+
+    def _remove(self, rows: Positions) -> None:
+        self._keep(rows, removed=True)
+        self._bucket_rows -= self._by_bucket(self.arrays.hashes[rows])
+        self.arrays.remove(rows)
+        self._count(rows=-len(rows))
+
+    def _keep(self, rows: Positions, *, removed: bool = False) -> None:
+        for view in self.views:
+            view.keep(rows, removed=removed)
+
+    def _by_bucket(self, hashes: Hashes) -> npt.NDArray[np.intp]:
+        return np.bincount(buckets_of(self.spec, hashes), minlength=self.spec.buckets)
+
+    def _count(self, **changes: int) -> None:
+        now = self.counters
+        self.counters = replace(now, **{name: getattr(now, name) + change for name, change in changes.items()})

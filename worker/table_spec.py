@@ -1,0 +1,61 @@
+"""Describes an embedding table that training code wants."""
+
+from __future__ import annotations
+
+from paramserver.wire.listing import listed
+from paramserver.wire.tables.optimizers import RowOptimizer
+from paramserver.wire.tables.spec import TableSpec, described
+from paramserver.worker.errors import InvalidArgument
+
+
+def table(
+    dim: int,
+    optimizer: RowOptimizer,
+    *,
+    max_rows: int,
+    admit_after: int = 1,
+    expire_after_steps: int | None = None,
+    init_scale: float = 0.01,
+    seed: int | None = None,
+    buckets: int | None = None,
+) -> TableSpec:
+    """Describe a sparse embedding table, in which every int64 is a key.
+
+    A key gets a row when a step first updates it. Until then, and after its row expires, it reads as its initial value.
+
+    Args:
+        dim: The number of float32 values in a row.
+        optimizer: `sgd`, `adagrad`, `rowwise_adagrad`, `adam` or `ftrl`. It updates only the rows that a step touches,
+            so `adam` behaves like `torch.optim.SparseAdam`.
+        max_rows: The number of rows to reserve memory for. A full table drops the gradients of new keys and raises an
+            alarm. The limit is exact below 32,768 rows. A larger table may admit up to 5% more, because each bucket
+            has headroom.
+        admit_after: The number of occurrences, up to 255, at which a key gets a row. Earlier gradients are dropped.
+            The counts are approximate, and cover about `max_rows` waiting keys.
+        expire_after_steps: Evict a row that this many consecutive steps have not updated. By default rows never expire.
+        init_scale: Initial values are uniform between `-init_scale` and `init_scale`.
+        seed: Determines the initial values, together with the key. The default is derived from the table's name.
+        buckets: The number of hash ranges that are spread over the data groups, a power of two up to 256. The default
+            gives each at least 16,384 rows. More buckets need more headroom.
+
+    Returns:
+        The description to pass in `tables=` when you create a model.
+
+    Raises:
+        InvalidArgument: An argument is invalid. The message lists each one.
+    """
+    spec = described(
+        dim,
+        optimizer,
+        max_rows=max_rows,
+        admit_after=admit_after,
+        expire_after_steps=expire_after_steps,
+        init_scale=init_scale,
+        seed=seed,
+        buckets=buckets,
+    )
+    if problems := spec.validate():
+        raise InvalidArgument(listed(problems))
+    if expire_after_steps == 0:
+        raise InvalidArgument("table.expire_after_steps 0", "expected at least 1, or None for rows that never expire")
+    return spec
