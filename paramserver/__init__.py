@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from paramserver import vllm as vllm
     from paramserver.wire.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
     from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction, TensorSpec
+    from paramserver.wire.tables.optimizers import ftrl, rowwise_adagrad
     from paramserver.wire.tls import Tls
     from paramserver.worker import (
         LINEARIZABLE,
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
         rounds,
         ssp,
     )
+    from paramserver.worker.table_spec import table
 
 _HOMES = {
     # Empty: a module of that name.
@@ -73,6 +75,7 @@ _HOMES = {
     "bsp": "paramserver.worker",
     "connect": "paramserver.worker",
     "errors": "",
+    "ftrl": "paramserver.wire.tables.optimizers",
     "jax": "",
     "lightning": "",
     "momentum": "paramserver.wire.optimizers",
@@ -80,7 +83,9 @@ _HOMES = {
     "rmsprop": "paramserver.wire.optimizers",
     "rounds": "paramserver.worker",
     "ssp": "paramserver.worker",
+    "rowwise_adagrad": "paramserver.wire.tables.optimizers",
     "sgd": "paramserver.wire.optimizers",
+    "table": "paramserver.worker.table_spec",
     "torch": "",
     "transformers": "",
     "vllm": "",
@@ -117,13 +122,16 @@ __all__ = [
     "bsp",
     "connect",
     "errors",
+    "ftrl",
     "jax",
     "momentum",
     "replay",
     "rmsprop",
     "rounds",
+    "rowwise_adagrad",
     "sgd",
     "ssp",
+    "table",
 ]
 
 
