@@ -4,7 +4,7 @@ others move unreplicated.
     python -m benchmarks.push_pull --model-mb 64 --workers 1,2,4 --codec fp32 --replicas 3 \\
         --peers torch-rpc,gloo,redis,ray --out FILE
 
-Loopback TCP, SGD, fsync on; worker processes that use the public API alone. MB/s by F2 model-bytes: bytes pushed and
+Loopback TCP, fsync on; worker processes that use the public API alone. MB/s by F2 model-bytes: bytes pushed and
 pulled, counted as fp32 model bytes, over wall time, summed over workers. A model of N MB has N * 2**20 bytes; MB/s and
 GB are powers of ten. CPU seconds are those of all server and worker processes. All systems of a case are started, with
 the same malloc environment, and take turns of a few seconds in several rounds; rows hold medians over rounds, and a
@@ -40,6 +40,7 @@ from benchmarks.pushpull.profiling import profiled
 from benchmarks.pushpull.suites import figures, memory, pulls, stalls, sweep, tensors, tls
 from benchmarks.pushpull.trees import MALLOC
 from benchmarks.pushpull.turns import SETTLE_S, WARM_UP_MB, Effort
+from paramserver.wire import kernels
 
 SUITES: dict[str, Callable[[argparse.Namespace, Effort], Found]] = {
     "figures": figures.run,
@@ -68,6 +69,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         "machine": machine.machine(),
         "versions": {**machine.versions(), **found.peers},
         "malloc": MALLOC,
+        "kernels": kernels.in_use(),
         "quick": options.quick,
         "rounds": options.rounds,
         "seconds_a_turn": options.seconds,
@@ -87,6 +89,7 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--codec", type=names(CODECS), metavar="CODEC,...", help="of figures [fp32]: " + ",".join(CODECS)
     )
+    parser.add_argument("--optimizer", type=names(("sgd", "adamw")), metavar="NAME,...", help="of figures [sgd]: adamw")
     parser.add_argument("--log-codec", default="fp32", choices=CODECS, help="of figures: of sums in the log [fp32]")
     parser.add_argument("--replicas", default=3, type=int, choices=(1, 3), help="of each group (that many servers) [3]")
     parser.add_argument(

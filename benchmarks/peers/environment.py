@@ -18,7 +18,7 @@ class Unavailable(Exception):
 @cache
 def interpreter(module: str) -> str:
     """One that can import `module`. Raises `Unavailable`."""
-    for path in (ROOT / ".venv-peers/bin/python", sys.executable):
+    for path in (ROOT / ".venv-peers/bin/python", sys.executable, ROOT / ".venv-torch/bin/python"):
         asked = ["-c", f"import importlib.util as u, sys; sys.exit(u.find_spec({module!r}) is None)"]
         try:
             if subprocess.run([str(path), *asked], capture_output=True, check=False).returncode == 0:

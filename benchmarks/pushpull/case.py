@@ -19,6 +19,7 @@ class Case:
     model_mb: int
     workers: int
     codec: str = "fp32"
+    optimizer: str = "sgd"
 
     @property
     def model_bytes(self) -> int:
@@ -36,4 +37,5 @@ class Case:
     @property
     def name(self) -> str:
         """As in the names of ratios."""
-        return f"{self.codec}_{self.model_mb}mb_w{self.workers}"
+        optimizer = "" if self.optimizer == "sgd" else f"_{self.optimizer}"
+        return f"{self.codec}_{self.model_mb}mb_w{self.workers}{optimizer}"

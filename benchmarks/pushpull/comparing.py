@@ -64,6 +64,8 @@ def compare(
         kind = PEERS[name]
         if case.codec not in kind.codecs:
             found.missing[f"{name} {case.codec}"] = f"it is measured with {' and '.join(kind.codecs)} only"
+        elif case.optimizer not in kind.optimizers:
+            found.missing[f"{name} {case.optimizer}"] = f"it is measured with {' and '.join(kind.optimizers)} only"
         else:
             others[name] = ((lambda kind=kind: kind(case)), kind.resident_bytes(case))
     sizes = {name: size for name, (_, size) in others.items()}

@@ -26,7 +26,7 @@ def main() -> None:
     parser.add_argument("--codec", required=True)
     parser.add_argument("--log-codec", required=True)
     parser.add_argument("--transport", required=True)
-    parser.add_argument("--optimizer", required=True, choices=("sgd", "adam"))
+    parser.add_argument("--optimizer", required=True, choices=("sgd", "adam", "adamw"))
     parser.add_argument("--block-kib", type=int, required=True)
     parser.add_argument("--arrays", action="store_true")
     parser.add_argument("--gate", type=Path, required=True)
@@ -45,7 +45,7 @@ def main() -> None:
         model = client.model(
             MODEL,
             shapes,
-            optimizer=paramserver.sgd(LEARNING_RATE) if options.optimizer == "sgd" else paramserver.adam(LEARNING_RATE),
+            optimizer=getattr(paramserver, options.optimizer)(LEARNING_RATE),
             ranks=options.ranks,
             rank=options.rank,
             initial=lambda: {name: np.zeros(shape, np.float32) for name, shape in shapes.items()},

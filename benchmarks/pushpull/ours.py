@@ -24,14 +24,14 @@ CODEC_MISSING = "Client.model() takes no codec in this version, so only fp32 can
 class OurOptions:
     """`log_codec`: in which sums are logged and replicated; the case's codec is that of gradients and of weights coming
     back. `arrays`: the gradient is handed over as a dictionary of arrays of the caller's own, not as a `buffer()`.
-    `block_kib` 0: the default. `server_flags` are of every server."""
+    `optimizer` replaces the case's. `block_kib` 0: the default. `server_flags` are of every server."""
 
     replicas: int = 3
     log_codec: str = "fp32"
     transport: str = "auto"
     tensors: int = 1
     arrays: bool = False
-    optimizer: str = "sgd"
+    optimizer: str = ""
     block_kib: int = 0
     server_flags: tuple[str, ...] = ()
     tls: bool = False
@@ -90,7 +90,7 @@ class Ours(System):
         flags: list[object] = ["--servers", self.cluster.endpoints, "--rank", rank, "--ranks", case.workers]
         flags += ["--elements", case.elements, "--tensors", options.tensors, "--codec", case.codec]
         flags += ["--log-codec", options.log_codec, "--transport", options.transport]
-        flags += ["--optimizer", options.optimizer, "--block-kib", options.block_kib]
+        flags += ["--optimizer", options.optimizer or case.optimizer, "--block-kib", options.block_kib]
         flags += ["--gate", self.gate_file, "--record", self.record_file(rank)]
         flags += ["--arrays"] if options.arrays else []
         self.module(f"load {rank}", "benchmarks.pushpull.load", *flags)

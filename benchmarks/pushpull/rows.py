@@ -41,6 +41,8 @@ def row(one: Turns, **more: Any) -> Row:
         "cores_busy_elsewhere": round(statistics.median(turn.elsewhere for turn in one.turns), 2),
         **more,
     }
+    if case.optimizer != "sgd":
+        found["optimizer"] = case.optimizer
     if system.note:
         found["note"] = system.note
     return found

@@ -29,6 +29,7 @@ class System(Processes):
     """It shows what could be reached, so CPU time is compared with it, too."""
     replicas = 1
     codecs: tuple[str, ...] = ("fp32",)
+    optimizers: tuple[str, ...] = ("sgd",)
 
     def __init__(self, case: Case, *, malloc: bool = True) -> None:
         super().__init__(malloc=malloc)

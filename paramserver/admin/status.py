@@ -164,6 +164,7 @@ class NodeSnapshot:
     state: str = "serving"
     disk_full: bool = False
     zone: str = ""
+    kernels: str = "numpy"
 
     def group(self, group: int) -> GroupSnapshot | None:
         return next((one for one in self.groups if one.group == group), None)
@@ -360,6 +361,7 @@ def _node(message: paramserver_pb2.NodeStatus) -> NodeSnapshot:
         incarnation=message.incarnation,
         version=message.version,
         durability=message.durability,
+        kernels=message.kernels or "numpy",
         groups=tuple(sorted((_group(group) for group in message.groups), key=lambda group: group.group)),
         models=tuple(_model(model) for model in message.models),
         alarms=tuple(message.alarms),

@@ -99,7 +99,7 @@ def lines(
 
     nodes = status.reached(answers)
     out = [f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown", ""]
-    node_head = ("node", "address", "state", "incarnation", "version")
+    node_head = ("node", "address", "state", "incarnation", "version", "kernels")
     out += table(node_head, [*(_node(answer, view) for answer in answers), *_removed(answers, view)], width)
     out += _loads(nodes, width)
     leaders = status.leaders(answers)
@@ -178,7 +178,7 @@ def _removed(answers: Sequence[Answer], view: ClusterView | None) -> list[tuple[
     asked = {answer.address for answer in answers}
     nodes = view.nodes if view is not None else ()
     return [
-        (str(node.node), escape(node.address), "removed", "", "")
+        (str(node.node), escape(node.address), "removed", "", "", "")
         for node in nodes
         if node.state == "removed" and node.address not in asked
     ]
@@ -193,7 +193,7 @@ def _node(answer: NodeSnapshot | Unreachable, view: ClusterView | None = None) -
         cause = f"UNREACHABLE ({escape(answer.cause)})"
         if known is not None and known.state != "active":
             cause = "removed" if known.state == "removed" else f"{escape(known.state)}, {cause}"
-        return (str(number or "?"), escape(answer.address), cause, "", "")
+        return (str(number or "?"), escape(answer.address), cause, "", "", "")
     damaged = sum(1 for group in answer.groups if group.problem)
     state = {"serving": "up", "waiting": "WAITING to be admitted", "removed": "REMOVED"}.get(
         answer.state, escape(answer.state)
@@ -204,7 +204,8 @@ def _node(answer: NodeSnapshot | Unreachable, view: ClusterView | None = None) -
         state += ", DISK FULL"
     if known is not None and known.node_uuid == answer.node_uuid and known.state in ("draining", "no leaders"):
         state += f", {escape(known.state)}"
-    return (str(answer.node), escape(answer.address), state, str(answer.incarnation), escape(answer.version))
+    build = escape(answer.version), escape(answer.kernels)
+    return (str(answer.node), escape(answer.address), state, str(answer.incarnation), *build)
 
 
 def _group(node: NodeSnapshot, group: GroupSnapshot) -> tuple[str, ...]:

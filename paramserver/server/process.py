@@ -34,7 +34,7 @@ from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
 from paramserver.server.start_errors import CannotStart, bind
 from paramserver.text import escape
-from paramserver.wire import tls
+from paramserver.wire import kernels, tls
 from paramserver.wire.allocator import give_back_free_memory, keep_memory
 
 log = logging.getLogger("paramserver")
@@ -75,6 +75,8 @@ def run(config: NodeConfig) -> int:
             config.bind,
         )
     log.info(keep_memory())
+    if kernels.problem:
+        log.warning("using NumPy, which gives the same results more slowly: %s", kernels.problem)
     file_limit.begin(config.connections_max)
     try:
         return asyncio.run(_serve(config))

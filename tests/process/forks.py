@@ -22,12 +22,13 @@ from typing import BinaryIO
 
 from paramserver.lab.chaos.reference import ONE_THREAD
 from paramserver.lab.processes import Process, spawn, tied
+from paramserver.wire import kernels
 
 ROOT = Path(__file__).resolve().parents[2]
 MODULES = ("paramserver", "benchmarks.", "tests.process.")
 """How the names of modules begin that are run in forks."""
 READ_LATE = ("PARAMSERVER_", "PYTEST_")
-"""How variables begin that no import reads. Forks of one fork server differ only in these."""
+"""How variables begin that no import reads, except `kernels.VARIABLE`. Forks of a fork server differ only in these."""
 USUAL = {**ONE_THREAD, "PYTHONPATH": str(ROOT)}
 """What a command may ask of its environment, because every fork has one thread of BLAS and imports from the root."""
 HASH_SEEDS = 2
@@ -105,6 +106,7 @@ class Forks:
         # Threads of BLAS would not survive the fork.
         early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD
         late = {name: value for name, value in os.environ.items() if name.startswith(READ_LATE)}
+        early |= {name: value for name, value in late.items() if name == kernels.VARIABLE}
         self._started += 1
         key = (frozenset(early.items()), self._started % HASH_SEEDS)
         if key not in self._servers or not self._servers[key].running:

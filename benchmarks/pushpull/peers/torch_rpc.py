@@ -13,6 +13,8 @@ class TorchRpc(System):
     transport = "tensorpipe over tcp"
     note = "not replicated; TensorPipe over TCP only; sums and steps in place as in PyTorch's batch-updating tutorial"
     codecs = ("fp32", "bf16")
+    optimizers: tuple[str, ...] = ("sgd", "adamw")
+    flags: tuple[str, ...] = ()
 
     def __init__(self, case: Case, *, malloc: bool = True) -> None:
         self._python = interpreter("torch")
@@ -28,7 +30,7 @@ class TorchRpc(System):
         for number in range(self.case.workers + 1):
             flags: list[object] = ["--number", number, "--workers", self.case.workers, "--port", port]
             flags += ["--elements", self.case.elements, "--codec", self.case.codec, "--gate", self.gate_file]
-            flags += ["--record", self.record_file(number - 1)]
+            flags += ["--record", self.record_file(number - 1), "--optimizer", self.case.optimizer, *self.flags]
             name = f"trainer {number - 1}" if number else "server"
             self.module(name, "benchmarks.pushpull.peers.torch_rpc_node", *flags, python=self._python)
 
@@ -46,3 +48,10 @@ class TorchRpcPlain(TorchRpc):
 
     def __init__(self, case: Case) -> None:
         super().__init__(case, malloc=False)
+
+
+class TorchRpcFused(TorchRpcPlain):
+    name = "torch-rpc-fused"
+    note = "torch-rpc-plain with torch.optim.AdamW(fused=True)"
+    optimizers = ("adamw",)
+    flags = ("--fused",)

@@ -27,8 +27,9 @@ TIMEOUT_S = 300.0
 class Server:
     """Of this process, if it is the server."""
 
-    def __init__(self, elements: int, workers: int) -> None:
+    def __init__(self, elements: int, workers: int, optimizer: str, fused: bool) -> None:
         self.weights = torch.zeros(elements)
+        self.adamw = torch.optim.AdamW([self.weights], LEARNING_RATE, fused=fused) if optimizer == "adamw" else None
         self.workers = workers
         self.lock = threading.Lock()
         self.sum: Any = None
@@ -44,11 +45,19 @@ class Server:
                 self.sum.add_(gradient)
             self.count += 1
             if self.count == self.workers:
-                self.weights.sub_(self.sum, alpha=LEARNING_RATE / self.workers)
+                self.step()
                 self.count, self.answer, self.sum = 0, torch.futures.Future(), None
                 # Nobody pushes the next step before the answer has arrived, so the weights may be sent as they lie.
                 answer.set_result(self.weights.to(gradient.dtype))
         return answer
+
+    def step(self) -> None:
+        if self.adamw is None:
+            self.weights.sub_(self.sum, alpha=LEARNING_RATE / self.workers)
+            return
+        self.weights.grad = self.sum.div_(self.workers)
+        self.adamw.step()
+        self.weights.grad = None
 
 
 server: Server | None = None
@@ -73,11 +82,13 @@ def main() -> None:
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--elements", type=int, required=True)
     parser.add_argument("--codec", choices=("fp32", "bf16"), required=True)
+    parser.add_argument("--optimizer", choices=("sgd", "adamw"), required=True)
+    parser.add_argument("--fused", action="store_true")
     parser.add_argument("--gate", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
     if options.number == 0:
-        server = Server(options.elements, options.workers)
+        server = Server(options.elements, options.workers, options.optimizer, options.fused)
     rpc.init_rpc(
         "server" if options.number == 0 else f"trainer{options.number - 1}",
         rank=options.number,

@@ -58,10 +58,11 @@ def _asked_for(options: argparse.Namespace) -> OurOptions:
 
 def lines(options: argparse.Namespace) -> list[Line]:
     ours = _asked_for(options)
-    if options.model_mb is options.workers is options.codec is None and ours == OurOptions():
+    if options.model_mb is options.workers is options.codec is options.optimizer is None and ours == OurOptions():
         return list(TABLE)
     return [
-        Line(case=Case(model_mb=model_mb, workers=workers, codec=codec), against_one=True, ours=ours)
+        Line(case=Case(model_mb=model_mb, workers=workers, codec=codec, optimizer=kind), against_one=True, ours=ours)
+        for kind in options.optimizer or ["sgd"]
         for codec in options.codec or ["fp32"]
         for model_mb in options.model_mb or [64]
         for workers in options.workers or [1, 2, 4]

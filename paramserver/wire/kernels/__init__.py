@@ -13,7 +13,8 @@ import importlib.util
 import os
 from typing import Any
 
-from paramserver.wire.kernels.build import DIRECTORY, VARIABLE, binary_name
+from paramserver.wire.kernels.build import DIRECTORY, binary_name
+from paramserver.wire.kernels.build import VARIABLE as VARIABLE
 
 CHOICES = ("auto", "numpy", "baseline", "avx2", "avx512")
 """Values of the environment variable. An instruction set is an upper limit: the CPU may support less."""

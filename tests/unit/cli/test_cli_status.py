@@ -118,7 +118,7 @@ def test_members_moves_and_states_of_nodes_are_told() -> None:
     shown = command.lines(answers, view=view)
     rows = [line.split() for line in shown]
     assert ["1", "1", "1", "5", "node", "4", "joining,", "node", "2", "leaving"] in rows
-    assert ["1", "h:1", "up,", "no", "leaders", "2", "0.1.0"] in rows
+    assert ["1", "h:1", "up,", "no", "leaders", "2", "0.1.0", "numpy"] in rows
     assert ["2", "h:2", "draining,", "UNREACHABLE", "(refused)"] in rows
     assert ["3", "h:3", "removed"] in rows
     assert ["6", "h:6", "UNREACHABLE", "(refused)"] in rows

@@ -221,13 +221,13 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
 
         return call
 
-    def asarray(value: Any, dtype: Any = None) -> Any:
+    def asarray(value: Any, /, dtype: Any = None) -> Any:
         ready()
         if isinstance(value, ndarray):
             return value if dtype in (None, value.dtype) else value.astype(dtype)
         return ndarray(np.array(value, dtype))
 
-    def ascontiguousarray(array: Any) -> Any:
+    def ascontiguousarray(array: Any, /) -> Any:
         if array.flags.c_contiguous:
             return array if array.shape else array.reshape(1)  # as CuPy does; nothing runs
         ready()
@@ -254,10 +254,10 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
         memory = world.allocate(int(np.prod(shape)) * kind.itemsize)
         return ndarray(memory.bytes.view(kind).reshape(shape), memory)
 
-    def as_strided(array: Any, shape: Any, strides: Any) -> Any:
+    def as_strided(array: Any, /, shape: Any, strides: Any) -> Any:
         return ndarray(np.lib.stride_tricks.as_strided(array._a, shape, strides), array._memory)
 
-    def from_dlpack(value: Any) -> Any:
+    def from_dlpack(value: Any, /) -> Any:
         """As CuPy: the null stream has the number 1, and older libraries take nothing but a stream. Whoever exports
         gives one of these arrays itself, or a capsule, which is copied here."""
         stream = current().ptr or 1
@@ -280,7 +280,7 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
         ones=created("ones"),
         zeros=zeros,
         empty=empty,
-        asnumpy=lambda array: array.get() if isinstance(array, ndarray) else np.asarray(array),
+        asnumpy=lambda array, /: array.get() if isinstance(array, ndarray) else np.asarray(array),
         from_dlpack=from_dlpack,
         lib=types.SimpleNamespace(stride_tricks=types.SimpleNamespace(as_strided=as_strided)),
         **functions,

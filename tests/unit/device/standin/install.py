@@ -73,7 +73,7 @@ def _cuda(world: World) -> types.SimpleNamespace:
             return self.mark is None or self.mark.done
 
     class Device:
-        def __init__(self, number: int | None = None) -> None:
+        def __init__(self, number: int | None = None, /) -> None:
             self.id = world.device if number is None else number
             self._before: list[int] = []
 
@@ -107,7 +107,7 @@ def _cuda(world: World) -> types.SimpleNamespace:
             world.current.stack = [Stream.null]
         return world.current.stack
 
-    def current(device: int = -1) -> Stream:
+    def current(device_id: int = -1) -> Stream:
         return stack()[-1]
 
     return types.SimpleNamespace(
@@ -115,15 +115,15 @@ def _cuda(world: World) -> types.SimpleNamespace:
         Event=Event,
         Device=Device,
         PinnedMemory=PinnedMemory,
-        PinnedMemoryPointer=lambda memory, offset: memory.buffer,
+        PinnedMemoryPointer=lambda memory, offset, /: memory.buffer,
         get_current_stream=current,
-        get_elapsed_time=lambda start, end: 1.0,
+        get_elapsed_time=lambda start, end, /: 1.0,
         memory=types.SimpleNamespace(OutOfMemoryError=OutOfMemoryError),
         runtime=types.SimpleNamespace(
             CUDARuntimeError=CUDARuntimeError,
             hostAllocPortable=1,
             getDeviceCount=lambda: world.devices,
-            getDeviceProperties=lambda number: {"name": b"stand-in", "totalGlobalMem": 1 << 34},
+            getDeviceProperties=lambda number, /: {"name": b"stand-in", "totalGlobalMem": 1 << 34},
             runtimeGetVersion=lambda: 12000,
             driverGetVersion=lambda: 12000,
         ),

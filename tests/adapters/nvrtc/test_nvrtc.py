@@ -1,0 +1,94 @@
+"""NVIDIA's compiler builds the GPU kernels, and their PTX has what bit-identical results rely on. No GPU is needed."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections import Counter
+
+import pytest
+from cupy.cuda import compiler
+
+from paramserver.worker.device import kernels
+from tests.unit.device.helpers import SPIN
+from tests.unit.device.standin.compiled import SIGNATURES
+
+ARCHITECTURES = {"V100": 70, "T4": 75, "A100": 80, "A10": 86, "L4": 89, "H100": 90, "B200": 100, "RTX5090": 120}
+CUPY_OPTIONS = ("-ftz=true", "--device-as-default-execution-space")
+"""What CuPy adds when it compiles a `RawModule`."""
+PARAMETER_TYPES = {"P": "u64", "U": "u64", "u": "u32", "f": "f32"}
+
+FP16_SUBNORMALS = {"cvt.rn.f32.u16", "cvt.rn.f32.u32", "mul.ftz.f32"}
+"""An integer below 1,024 times 2^-24 is exact and is never a subnormal fp32, so flushing to zero changes nothing."""
+ALLOWED = {
+    "gather": {"mul.rn.f32", "cvt.rn.f32.f64", "setp.eq.ftz.f32", "setp.neu.ftz.f32", *FP16_SUBNORMALS},
+    "scatter": {"cvt.f64.f32"},
+    "decode_fp16": FP16_SUBNORMALS,
+}
+"""The floating-point instructions that each kernel may use. The comparison is that of the scale factor with 1."""
+REQUIRED = {"gather": {"mul.rn.f32", "cvt.rn.f32.f64"}, "scatter": {"cvt.f64.f32"}}
+"""These must not flush subnormal numbers to zero, although CuPy passes -ftz=true."""
+
+
+def build(source: str, architecture: int, kind: str) -> bytes:
+    """`kind` is ptx or cubin. A warning fails the test, unless it says that the architecture is deprecated."""
+    log = io.StringIO()
+    target = f"-arch={'compute' if kind == 'ptx' else 'sm'}_{architecture}"
+    options = (*CUPY_OPTIONS, target)
+    code, _ = compiler._NVRTCProgram(source, method=kind).compile(options, log)
+    assert [line for line in log.getvalue().splitlines() if line.strip("\0 ") and "deprecated" not in line] == []
+    return code
+
+
+def entries(ptx: bytes) -> dict[str, str]:
+    """The text of each kernel, by name."""
+    return {text.partition("(")[0]: text for text in ptx.decode().split(".visible .entry ")[1:]}
+
+
+def arithmetic(kernel: str) -> Counter[str]:
+    """The floating-point instructions of a kernel, except those that only move bits."""
+    found = re.findall(r"^\s*(?:@!?%p\d+\s+)?([a-z][\w.]*\.b?f(?:16|32|64)[\w.]*)\s", kernel, re.MULTILINE)
+    return Counter(one for one in found if not one.startswith(("ld.", "st.", "mov.", "selp.")))
+
+
+def problems(ptx: bytes) -> list[str]:
+    found = []
+    for name, kernel in entries(ptx).items():
+        used = set(arithmetic(kernel))
+        found += [f"{name} uses {one}" for one in sorted(used - ALLOWED.get(name, set()))]
+        found += [f"{name} lacks {one}" for one in sorted(REQUIRED.get(name, set()) - used)]
+        if any("0f33800000" not in operands for operands in re.findall(r"mul\.ftz\.f32(.*);", kernel)):
+            found.append(f"{name} flushes a product to zero")
+        if re.search(r"\.shared|\bbar(rier)?\.|\bshfl\.|\bcall\b", kernel):
+            found.append(f"{name} depends on other threads or functions")
+    return found
+
+
+@pytest.mark.parametrize("architecture", ARCHITECTURES.values(), ids=ARCHITECTURES)
+def test_kernels(architecture: int) -> None:
+    assert build(kernels.SOURCE, architecture, "cubin").startswith(b"\x7fELF")
+    ptx = build(kernels.SOURCE, architecture, "ptx")
+    assert problems(ptx) == []
+    parameters = {name: re.findall(r"\.param \.(\w+)", text.partition(")")[0]) for name, text in entries(ptx).items()}
+    assert parameters == {name: [PARAMETER_TYPES[one] for one in SIGNATURES[name]] for name in kernels.NAMES}
+
+
+@pytest.mark.parametrize(
+    ("exact", "plain", "problem"),
+    [
+        (
+            "product(__uint_as_float(bits), factor)",
+            "__uint_as_float(bits) * factor",
+            "gather flushes a product to zero",
+        ),
+        ("float_of_double(((const", "(float)(((const", "gather uses cvt.rn.ftz.f32.f64"),
+        ("= double_of_float(", "= (double)(", "scatter uses cvt.ftz.f64.f32"),
+    ],
+)
+def test_plain_c_arithmetic_is_caught(exact: str, plain: str, problem: str) -> None:
+    assert kernels.SOURCE.count(exact) == 1
+    assert problem in problems(build(kernels.SOURCE.replace(exact, plain), 90, "ptx"))
+
+
+def test_the_kernel_of_the_gpu_tests_compiles() -> None:
+    assert list(entries(build(SPIN, 90, "ptx"))) == ["spin"]

@@ -1,0 +1,73 @@
+"""How the C extension is built and loaded: never stale, optional, and without fused multiply-add."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from paramserver.wire import kernels
+from paramserver.wire.kernels import build
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.fixture
+def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A directory with only the module's frame, which compiles quickly."""
+    for name in ("module.c", "kernels.h"):
+        shutil.copy(build.DIRECTORY / name, tmp_path)
+    monkeypatch.setattr(build, "DIRECTORY", tmp_path)
+    monkeypatch.setattr(kernels, "DIRECTORY", tmp_path)
+    return tmp_path
+
+
+def test_a_binary_of_other_sources_is_never_loaded(sources: Path) -> None:
+    assert "is not built" in kernels.load("auto")[1]
+    first = build.build(sources)
+    assert kernels.load("baseline")[0].selected() == "baseline"
+    with (sources / "kernels.h").open("a") as header:
+        header.write("/* changed */\n")
+    module, problem = kernels.load("auto")
+    assert module is None
+    assert "does not match its sources" in problem
+    second = build.build(sources)
+    assert first != second
+    assert list(sources.glob("*.so")) == [second]
+    assert kernels.load("auto")[0] is not None
+
+
+def test_a_binary_that_cannot_be_loaded_falls_back(sources: Path) -> None:
+    (sources / build.binary_name()).write_bytes(b"not a library")
+    module, problem = kernels.load("auto")
+    assert module is None
+    assert "cannot be loaded" in problem
+
+
+def test_the_switch() -> None:
+    assert kernels.load("numpy") == (None, "")
+    assert "set it to one of auto, numpy" in kernels.load("off")[1]
+
+
+@pytest.mark.parametrize("compiler", ["false", "no-such-compiler"])
+def test_a_wheel_is_pure_python_without_a_compiler(compiler: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
+    environment = {**os.environ, "CC": compiler, build.VARIABLE: ""}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
+    assert "C extension was not built" in done.stderr
+    (wheel,) = tmp_path.glob("*-py3-none-any.whl")
+    assert b"kernels/_native-" not in wheel.read_bytes()
+
+
+@pytest.mark.skipif(not shutil.which("objdump"), reason="needs objdump")
+def test_the_binary_has_no_fused_or_approximate_arithmetic() -> None:
+    command = ["objdump", "-d", "--no-show-raw-insn", str(build.DIRECTORY / build.binary_name())]
+    listing = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    used = set(re.findall(r":\t(\w+)", listing))
+    assert used & {"vsqrtps", "fsqrt"}, "the loops are not vectorized"
+    assert [one for one in used if re.match(r"v?(fn?m(add|sub|la|ls)|f?rcp|f?rsqrt|frecp)", one)] == []
