@@ -8,6 +8,7 @@ PROTOC_STAMP := .venv-protoc/.installed
 PEERS_STAMP := .venv-peers/.installed
 TORCHFT_STAMP := .venv-torchft/.installed
 JAX_STAMP := .venv-jax/.installed
+NVRTC_STAMP := .venv-nvrtc/.installed
 GPU_STAMP := .venv-gpu/.installed
 TORCH_STAMP := .venv-torch/.installed
 LLM_STAMP := .venv-llm/.installed
@@ -116,6 +117,17 @@ docs: $(DOCS_STAMP) ## Build the manual into site/, in strict mode (in .venv-doc
 
 $(GPU_STAMP): tools/gpu-requirements.txt
 	@tools/venv.sh $(PYTHON) .venv-gpu tools/gpu-requirements.txt -r tools/gpu-requirements.txt -e .
+
+$(NVRTC_STAMP): tools/nvrtc-requirements.txt
+	@tools/venv.sh $(PYTHON) .venv-nvrtc tools/nvrtc-requirements.txt --no-compile -r tools/nvrtc-requirements.txt -e .
+
+.PHONY: test-nvrtc
+test-nvrtc: $(NVRTC_STAMP) ## Compile the GPU kernels with NVRTC, and compare the mock with CuPy (in .venv-nvrtc; needs no GPU)
+	@.venv-nvrtc/bin/python -m pytest tests/adapters/nvrtc $(ARGS)
+
+.PHONY: test-sanitizers
+test-sanitizers: install ## Fuzz the C extension under AddressSanitizer and UndefinedBehaviorSanitizer (needs GCC)
+	@$(BIN)/python -m tools.sanitizers $(ARGS)
 
 # With GPU_PYTHON there is an environment already.
 .PHONY: test-gpu

@@ -3429,6 +3429,7 @@ class NodeStatus(google.protobuf.message.Message):
     INCIDENTS_FIELD_NUMBER: builtins.int
     USES_FIELD_NUMBER: builtins.int
     COMMITS_FIELD_NUMBER: builtins.int
+    KERNELS_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     cluster: builtins.bytes
@@ -3443,6 +3444,8 @@ class NodeStatus(google.protobuf.message.Message):
     """version of what it knows of nodes and members"""
     zone: builtins.str
     """the label this node was started with; empty: none"""
+    kernels: builtins.str
+    """numpy, or the C extension's instruction set; empty from older servers"""
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupState]: ...
     @property
@@ -3492,8 +3495,9 @@ class NodeStatus(google.protobuf.message.Message):
         incidents: collections.abc.Iterable[global___Incident] | None = ...,
         uses: collections.abc.Iterable[global___ModelUse] | None = ...,
         commits: collections.abc.Iterable[global___CommitTimes] | None = ...,
+        kernels: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 

@@ -25,6 +25,7 @@ from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import kernels
 
 SERVICE = "paramserver.v1.Admin"
 BLOCKS_MAX = 20_000
@@ -112,6 +113,7 @@ class AdminService:
             incarnation=me.incarnation,
             version=me.version,
             durability=me.durability,
+            kernels=kernels.in_use(),
             groups=groups,
             models=[_model(model) for model in models],
             alarms=alarms,
