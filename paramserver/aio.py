@@ -5,7 +5,8 @@ from paramserver.worker.aio import Connecting as Connecting
 from paramserver.worker.aio import Handover as Handover
 from paramserver.worker.aio import Model as Model
 from paramserver.worker.aio import connect as connect
+from paramserver.worker.locks import AsyncLock as AsyncLock
 from paramserver.worker.publish.awaited import Publisher as Publisher
 from paramserver.worker.publish.awaited import Subscriber as Subscriber
 
-__all__ = ["Client", "Connecting", "Handover", "Model", "Publisher", "Subscriber", "connect"]
+__all__ = ["AsyncLock", "Client", "Connecting", "Handover", "Model", "Publisher", "Subscriber", "connect"]

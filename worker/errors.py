@@ -10,6 +10,7 @@ from paramserver.errors import FailedPrecondition as FailedPrecondition
 from paramserver.errors import Forked as Forked
 from paramserver.errors import Gone as Gone
 from paramserver.errors import InvalidArgument as InvalidArgument
+from paramserver.errors import LockLost as LockLost
 from paramserver.errors import NonFinite as NonFinite
 from paramserver.errors import NormTooLarge as NormTooLarge
 from paramserver.errors import NotFound as NotFound

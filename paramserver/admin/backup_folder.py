@@ -139,6 +139,8 @@ class Manifest:
     models: tuple[StoredModel, ...] = ()
     published: tuple[StoredVersion, ...] = ()
     tokens: tuple[StoredToken, ...] = ()
+    lock_token: int = 0
+    """The last fencing token; 0: the cluster never used locks."""
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
@@ -351,6 +353,8 @@ def _read(path: Path) -> Manifest:
 
 def _text(manifest: Manifest) -> str:
     contents = asdict(manifest)
+    if not manifest.lock_token:
+        del contents["lock_token"]
     return json.dumps({"kind": KIND, "version": VERSION, "sha256": _named(contents), "backup": contents}, indent=1)
 
 

@@ -47,6 +47,7 @@ class Cut:
         if not answer.lease_ms:
             raise BackupError("the servers run a version that cannot take a consistent backup", "upgrade them first")
         self._lease_ms = answer.lease_ms
+        self.lock_token: int = answer.lock_token
         self._held = {_held(published_of(one.model)[-1]) for one in answer.models if one.model.published}
         self.tokens = tuple(
             StoredToken(one.token, one.digest.hex(), one.role, one.models, one.ends_s) for one in answer.tokens

@@ -228,6 +228,10 @@ class Admin:
         ]
         return tuple(self._ask("Restore", pb.RestoreRequest(tokens=made, check_only=check_only)).behind)
 
+    def restore_lock_token(self, floor: int) -> bool:
+        """Make all later fencing tokens higher than `floor`. Returns False if the leader is too old for that."""
+        return bool(self._ask("Restore", pb.RestoreRequest(lock_token=floor)).lock_token >= floor)
+
     def restore_rounds(self, model: int, generation: int, rounds: Sequence[StoredRound]) -> None:
         """Of a model that was restored, and has had none here."""
         history = pb.RestoreHistory(model=model, generation=generation)

@@ -83,6 +83,8 @@ COMMANDS = (
     Command("backup create", "back up a cluster while it trains", "paramserver.cli.backup:CREATE"),
     Command("backup verify", "verify a backup and list its contents", "paramserver.cli.backup:VERIFY"),
     Command("backup restore", "restore a backup into a new cluster", "paramserver.cli.backup:RESTORE"),
+    Command("lock", "run a command while holding a distributed lock", "paramserver.cli.locks:LOCK"),
+    Command("locks", "list lock holders, waiters and barriers", "paramserver.cli.locks:LIST"),
     Command("sim run", "run the deterministic simulator on a range of seeds", "paramserver.cli.sim_run"),
     Command("sim replay", "replay one simulator seed", "paramserver.cli.sim_replay"),
     Command("wal verify", "verify a node's write-ahead log offline", "paramserver.cli.wal_verify"),
@@ -245,7 +247,7 @@ def run_command(command: Command, words: list[str]) -> int:
             [f"`paramserver {command.name}` needs Linux, and this system is {sys.platform}"],
             "run it on Linux or in a container (deploy/compose.yaml); the client library and its commands work here",
         )
-    if example and not rest:
+    if example and not rest and ("--" in words or not getattr(module, "COMMAND_IS_OPTIONAL", False)):
         raise UsageProblems(["no command to run: put it after --"], f"example: {example}")
     elsewhere = getattr(module, "elsewhere", None)  # of those that have more settings than flags
     told, wrong = elsewhere(parsed) if elsewhere is not None else ({}, [])

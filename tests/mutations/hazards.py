@@ -3,6 +3,5 @@
 KNOWN_BUGS = range(1, 42)
 """Rows of the list of bugs that other systems shipped."""
 NOT_YET = {
-    33: "comes with locks",
     39: "comes with asynchronous pushes, which bring sequence numbers per block",
 }

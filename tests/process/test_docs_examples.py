@@ -45,7 +45,7 @@ def environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 
-@pytest.mark.parametrize("page", ["quickstart.md", "client.md", "diloco.md"])
+@pytest.mark.parametrize("page", ["quickstart.md", "client.md", "diloco.md", "locks.md"])
 def test_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
     found = blocks(f"docs/guide/{page}")
     assert found, f"{page} shows no Python any more"

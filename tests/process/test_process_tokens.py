@@ -205,6 +205,16 @@ def test_a_token_for_a_name_covers_its_internal_models_and_no_others(
                 call()
 
 
+def test_locks_and_barriers_need_a_worker_whose_pattern_matches(cluster: Cluster, folder: Path) -> None:
+    with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="job1*")) as client:
+        with client.lock("job1-export"):
+            assert client.barrier("job1-epoch", parties=1, step=0)
+        with pytest.raises(paramserver.errors.FailedPrecondition, match=r"limited to names that match job1\*"):
+            client.lock("job2-export").acquire()
+        with pytest.raises(paramserver.errors.FailedPrecondition, match=r"limited to names that match job1\*"):
+            client.barrier("job2-epoch", parties=1, step=0)
+
+
 def test_a_worker_removes_only_models_without_values(cluster: Cluster, folder: Path) -> None:
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="reused")) as client:
         catalogue = client._catalogue

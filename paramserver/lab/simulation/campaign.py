@@ -22,6 +22,7 @@ from functools import partial
 import paramserver.consensus.simulation.case as ledgers
 import paramserver.consensus.simulation.churn as churn
 import paramserver.consensus.simulation.run as ledger_runs
+import paramserver.lab.simulation.locks as locks
 import paramserver.lab.simulation.recipe as recipe
 import paramserver.lab.simulation.system as system
 import paramserver.lab.simulation.training as training
@@ -32,7 +33,8 @@ from paramserver.wire.spec import Mode
 
 LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "training", "system", "reshaped", "keeping"
 ELASTIC, ROUNDS, RECIPE = "elastic", "rounds", "recipe"
-KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE)
+LOCKS = "locks"
+KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS)
 OF_SIXTEEN = (
     *(LEDGER, CHURN, LEDGER, TRAINING, LEDGER, CHURN, LEDGER, SYSTEM),
     *(LEDGER, CHURN, LEDGER, TRAINING, CHURN, CHURN, KEEPING, RESHAPED),
@@ -55,6 +57,7 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None) -> Case:
         ELASTIC: system.draw_system_case,
         ROUNDS: system.draw_system_case,
         RECIPE: system.draw_system_case,
+        LOCKS: system.draw_system_case,
     }
     return draw[kind_of(seed, kind)](seed, nodes=nodes)
 
@@ -70,6 +73,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
         ELASTIC: partial(system.run_system_case, mode=Mode.ELASTIC),
         ROUNDS: partial(system.run_system_case, mode=Mode.ROUNDS),
         RECIPE: recipe.run_recipe_case,
+        LOCKS: locks.run_locks_case,
     }
     return run[kind_of(case.seed, kind)](case)
 

@@ -10,46 +10,31 @@ only what changed has the same bits (P5 exact-deltas). Must not know: how versio
 from __future__ import annotations
 
 import asyncio
-from abc import abstractmethod
-from collections.abc import Callable, Sequence
-from dataclasses import replace
-from typing import TypeVar
+from collections.abc import Sequence
 
 import numpy as np
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
-from paramserver.consensus.simulation.node import CLUSTER
-from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.report import Report
-from paramserver.consensus.simulation.schedule import MS, stream
-from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
+from paramserver.consensus.simulation.schedule import MS
+from paramserver.lab.simulation.process import SimulatedProcess
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import Model
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.wire.spec import Mode, NonFinite
-from paramserver.worker.cluster.catalogue import Catalogue
-from paramserver.worker.cluster.discovery import Discovery, Watchers
-from paramserver.worker.cluster.network import ClusterNetwork
-from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.cluster.session import Session
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTaken
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.contents import packed
 from paramserver.worker.publish.publishing import Keep, Published, Publishing
 from paramserver.worker.publish.subscriber import NOTHING, Following, Weights
 
-T = TypeVar("T")
-
 NAME = "published"
 PUBLISHERS, READERS = 2, 2
 PAUSE_MS = (1, 150)
 AGAIN_MS = (100, 500)
-LIFE_MS = (300, 3000)
-AWAY_MS = (1, 1500)
 TIMEOUT_S = 6.0
 ROLLBACK_PERCENT = 12
 VERSIONS_AFTER = 3
@@ -151,66 +136,7 @@ class PublishingLoad(SystemLoad):
             client.close()
 
 
-class SimulatedClient:
-    """One process that dies and starts again with its session."""
-
-    def __init__(self, load: PublishingLoad, name: str) -> None:
-        self.name = name
-        self.life = 0
-        self.load = load
-        self.random = stream(load.cluster.seed, name)
-        self._session = Session(
-            CLUSTER.hex(), self.random.randbytes(16), self.random.randbytes(32), starts=0, rank=None
-        )
-        self._closed = False
-        self._loops: list[VirtualLoop] = []
-
-    def start(self) -> None:
-        life, cluster = self.life, self.load.cluster
-        self._session = replace(self._session, starts=self._session.starts + 1)
-
-        def later(delay_us: int, action: Callable[[], None]) -> None:
-            cluster.scheduler.after(delay_us, lambda: action() if self.life == life else None)
-
-        loop = virtual_loop(later, lambda: cluster.scheduler.now_us)
-        self._loops.append(loop)
-        caller = Caller(cluster, self.name, self.random, later=later, service=self.load.service, keep=self.load.line)
-        with loop.running():
-            task = loop.create_task(self._run(SimulatedNetwork(caller)), name=self.name)
-        task.add_done_callback(self._ended)
-        later(between(self.random, LIFE_MS) * MS, self._die)
-
-    def close(self) -> None:
-        self._closed = True
-        for loop in self._loops:
-            loop.close()
-
-    def _die(self) -> None:
-        if self.load.goal is None:
-            self.life += 1
-            self.load.cluster.counts[f"{self.name.split()[0]} killed"] += 1
-            self.load.cluster.trace.add(self.name, "is killed")
-            self.load.cluster.scheduler.after(between(self.random, AWAY_MS) * MS, self.start)
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        if not self._closed:
-            error = None if task.cancelled() else task.exception()
-            raise Violated(f"{self.name} ended by itself: {error!r}") from error
-
-    async def _run(self, network: SimulatedNetwork) -> None:
-        routes = Routes()
-        cluster = await Discovery(network, [address_of(node) for node in self.load.cluster.nodes]).run(routes)
-        known = ClusterNetwork(network, cluster)
-        Watchers(known, cluster, routes, self.name).start()
-        catalogue = Catalogue(known, cluster, routes, self._session, self.name)
-        await self.work(Connection(known, cluster, routes, catalogue, None, _without_threads))
-
-    @abstractmethod
-    async def work(self, to: Connection) -> None: ...
-
-    async def pause(self, milliseconds: tuple[int, int]) -> None:
-        await asyncio.sleep(between(self.random, milliseconds) * MS / 1_000_000)
-
+class SimulatedClient(SimulatedProcess[PublishingLoad]):
     async def await_turn(self) -> None:
         """Before a version is published. None comes after the goal: replicas are compared when nothing moves."""
         await self.pause(PAUSE_MS)
@@ -310,10 +236,6 @@ class Reader(SimulatedClient):
     def _count_deltas(self, following: Following) -> None:
         self.load.cluster.counts["versions read as deltas"] += following.deltas - self._deltas
         self._deltas = following.deltas
-
-
-async def _without_threads(function: Callable[[], T]) -> T:
-    return function()
 
 
 def run_publishing_seed(seed: int) -> Report:

@@ -26,6 +26,7 @@ from paramserver.server.rpc.admin import Identity
 from paramserver.server.rpc.calls import Calls
 from paramserver.server.rpc.groups import Hosted
 from paramserver.server.rpc.unary_client import Answer, UnaryClient
+from paramserver.server.security.clock import ClusterClock
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.identity import ClusterIdentity, Metadata, checker
@@ -232,6 +233,7 @@ class SimulatedServer:
             on_alarm=system.alarm,
             on_leading=lambda group, term: system.leading(node, group, term),
             blocking=_at_once,
+            wall=ClusterClock(local=lambda: scheduler.now_us / 1e6),
         )
         self.shards = self._parts.shards
         calls = Calls(counters, check=checker(lambda: identity, address_of(node)))

@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Payload
 from paramserver.server.catalogue import protos
+from paramserver.server.catalogue.locks.records import AcquireLock, EndClaim, LockCommand, PassBarrier, RaiseLockToken
 from paramserver.server.catalogue.models.sharding import Rule
 from paramserver.server.catalogue.placement.records import (
     LeftoverDeleted,
@@ -283,6 +284,7 @@ ClientCommand: TypeAlias = (
     | ReleasePin
     | PublishVersion
     | RollBack
+    | AcquireLock
 )
 """Deduplicated by (session, sequence)."""
 Command: TypeAlias = (
@@ -300,6 +302,7 @@ Command: TypeAlias = (
     | PlacementCommand
     | AccessToken
     | RevokeToken
+    | LockCommand
 )
 """Without a session: idempotent by itself."""
 
@@ -336,6 +339,10 @@ _PLAIN: dict[str, type[Any]] = {
     "roll_back": RollBack,
     "create_token": AccessToken,
     "revoke_token": RevokeToken,
+    "acquire_lock": AcquireLock,
+    "end_claim": EndClaim,
+    "raise_lock_token": RaiseLockToken,
+    "pass_barrier": PassBarrier,
 }
 """By its name in `CatalogueCommand`: each command whose message has its fields. The others are written out below."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}

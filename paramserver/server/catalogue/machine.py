@@ -46,6 +46,7 @@ from paramserver.server.catalogue.commands import (
     TakeCut,
     decode,
 )
+from paramserver.server.catalogue.locks import records as locks
 from paramserver.server.catalogue.models import rates, sharding, table
 from paramserver.server.catalogue.placement.records import (
     LeftoverDeleted,
@@ -103,6 +104,7 @@ class CatalogueMachine:
         self.leaving: Mapping[ModelId, Leaving] = {}
         """As `models`."""
         self.placement = Placement()
+        self.locks = locks.Locks()
 
     def reset(self) -> None:
         """Forget everything: a replica of group 0 was created or deleted on this node."""
@@ -113,6 +115,7 @@ class CatalogueMachine:
         self.models = {}
         self.leaving = {}
         self.placement = Placement()
+        self.locks = locks.Locks()
 
     # --- reading, from any thread
 
@@ -156,6 +159,7 @@ class CatalogueMachine:
             sessions=list(self._sessions),
             models=list(self.models.values()),
             leaving=list(self.leaving.values()),
+            locks=self.locks,
         )
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
@@ -168,12 +172,15 @@ class CatalogueMachine:
         self._next_model = contents.next_model
         self._specs_bytes = sum(_spec_bytes(model) for model in contents.models)
         self.placement = contents.placement
+        self.locks = contents.locks
         self.models = {model.model: model for model in contents.models}
         self.leaving = {gone.model: gone for gone in contents.leaving}
         self._held = sharding.loads(self._data_groups, contents.models)
 
     def size_bytes(self) -> int:
-        return self._specs_bytes + SESSION_BYTES * len(self._sessions) + 256 * len(self.models)
+        return (
+            self._specs_bytes + SESSION_BYTES * len(self._sessions) + 256 * len(self.models) + self.locks.size_bytes()
+        )
 
     # --- deduplication
 
@@ -222,6 +229,9 @@ class CatalogueMachine:
                 return self._restore_history(command)
             case TakeCut():
                 return self._cut(command)
+            case locks.EndClaim() | locks.RaiseLockToken() | locks.PassBarrier():
+                self.locks = locks.change(self.locks, command)
+                return Answer(ok=True)
             case _ if session == 0:
                 return refusal(Reason.UNKNOWN_SESSION, "this command needs a session")
             case _:
@@ -251,6 +261,11 @@ class CatalogueMachine:
                 return self._publish(command, session)
             case RollBack():
                 return self._roll_back(command, session)
+            case locks.AcquireLock():
+                owner = self._sessions.get(session)
+                assert owner is not None
+                self.locks, answer = locks.acquire(self.locks, command, owner)
+                return answer
             case Reshape():
                 self.placement, answer = reshape(self.placement, command, self.groups)
                 return answer

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.consensus.storage.errors import UnknownFormat
+from paramserver.server import messages
 from paramserver.server.catalogue import protos
+from paramserver.server.catalogue.locks.records import Claim, Locks, PassBarrier
 from paramserver.server.catalogue.placement.records import Leftover, Members, Move, Placement
 from paramserver.server.catalogue.sessions import Answer, Session
 from paramserver.server.catalogue.state import (
@@ -33,12 +36,14 @@ from paramserver.wire.protos import spec_from_proto, view_from_proto
 FORMAT = 4
 WITH_TOKENS = 5
 """Of a catalogue without tokens the servers of the release before can read the snapshot."""
-READABLE = (1, 2, 3, 4, 5)
+WITH_LOCKS = 6
+READABLE = (1, 2, 3, 4, 5, 6)
 """Format 1 knows no moves, and nothing of members; 2 no changes of learning rates, no pins; 3 nothing of models that
-were loaded or deleted; 4 no tokens."""
+were loaded or deleted; 4 no tokens; 5 no locks."""
 CHUNK_BYTES = 256 << 10
 RECORD_BYTES_MAX = 8 << 20
 _LENGTH = struct.Struct("<I")
+NO_LOCKS = Locks()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,6 +54,7 @@ class Contents:
     sessions: Sequence[Session]
     models: Sequence[Model]
     leaving: Sequence[Leaving] = ()
+    locks: Locks = NO_LOCKS
 
 
 def write(
@@ -59,16 +65,18 @@ def write(
     sessions: Iterable[Session],
     models: Iterable[Model],
     leaving: Iterable[Leaving] = (),
+    locks: Locks = NO_LOCKS,
 ) -> Iterator[Payload]:
     """Chunks of at most a record more than CHUNK_BYTES."""
 
     def records() -> Iterator[pb.CatalogueRecord]:
         header = pb.CatalogueHeader(
-            format=WITH_TOKENS if placement.tokens else FORMAT,
+            format=WITH_LOCKS if locks.last_token else WITH_TOKENS if placement.tokens else FORMAT,
             next_model=next_model,
             next_session=next_session,
             next_move=placement.next_move,
             directory=placement.directory,
+            last_lock_token=locks.last_token,
         )
         yield pb.CatalogueRecord(header=header)
         for node in placement.nodes.values():
@@ -90,6 +98,10 @@ def write(
         for gone in leaving:
             record = pb.LeavingRecord(model=gone.model, generation=gone.generation, groups=sorted(gone.groups))
             yield pb.CatalogueRecord(leaving=record)
+        for claim in locks.claims():
+            yield pb.CatalogueRecord(claim=pb.ClaimRecord(**asdict(claim)))
+        for barrier in locks.barriers.values():
+            yield pb.CatalogueRecord(barrier=pb.PassBarrier(**asdict(barrier)))
 
     chunk = bytearray()
     for record in records():
@@ -120,6 +132,8 @@ def read(chunks: Iterable[Payload]) -> Contents:
     groups: dict[GroupId, Members] = {}
     leaving: list[Leaving] = []
     tokens: dict[str, AccessToken] = {}
+    queues: dict[str, list[Claim]] = {}
+    barriers: dict[str, PassBarrier] = {}
     for record in records:
         match record.WhichOneof("kind"):
             case "node":
@@ -142,6 +156,10 @@ def read(chunks: Iterable[Payload]) -> Contents:
                 groups[group] = members
             case "token":
                 tokens[record.token.token] = protos.to_token(record.token)
+            case "claim":
+                queues.setdefault(record.claim.name, []).append(messages.read(Claim, record.claim))
+            case "barrier":
+                barriers[record.barrier.name] = messages.read(PassBarrier, record.barrier)
             case kind:
                 raise UnknownFormat(f"an unexpected record in a catalogue's snapshot: {kind}")
     placement = Placement(
@@ -161,6 +179,7 @@ def read(chunks: Iterable[Payload]) -> Contents:
         sessions=sessions,
         models=models,
         leaving=leaving,
+        locks=Locks(header.last_lock_token, {name: tuple(queue) for name, queue in queues.items()}, barriers),
     )
 
 

@@ -19,7 +19,9 @@ from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import AccessToken, Role
 from paramserver.server.known_answers import CUT, RESTORED
 from paramserver.server.rpc.calls import Context
+from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.tokens import without_certificates
+from paramserver.server.security.clock import ClusterClock
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.listing import listed
@@ -32,7 +34,10 @@ NUMBER_MAX = 2**62
 class BackupService:
     """`secured`: the server's connections are under TLS."""
 
-    def __init__(self, leader: CatalogueLeader, machine: CatalogueMachine, *, secured: bool) -> None:
+    def __init__(
+        self, leader: CatalogueLeader, machine: CatalogueMachine, *, secured: bool, wall: ClusterClock | None = None
+    ) -> None:
+        self._locks = LocksService(leader, machine, wall)
         self._leader = leader
         self._machine = machine
         self._secured = secured
@@ -47,6 +52,7 @@ class BackupService:
         self._check_known(CUT)
         cut = await self._leader.cut(Caller(request.session, 0, hashlib.sha256(request.secret).digest()))
         response = pb.BackupResponse(tokens=map(protos.from_token, cut.tokens), lease_ms=self._leader.lease_ms)
+        response.lock_token = self._machine.locks.last_token
         for number, model in cut.models.items():
             if model.loading or (model.spec.mode is Mode.PUBLISHED and not model.published):
                 continue
@@ -71,7 +77,9 @@ class BackupService:
         await self._leader.confirmed()
         if request.HasField("history"):
             await self._restore_history(request.history)
-        return pb.RestoreResponse(behind=await self._restore_tokens(request))
+        if request.lock_token and not request.check_only:
+            await self._locks.raise_tokens(request.lock_token)
+        return pb.RestoreResponse(behind=await self._restore_tokens(request), lock_token=self._machine.locks.last_token)
 
     async def _restore_history(self, message: pb.RestoreHistory) -> None:
         self._check_known(RESTORED)

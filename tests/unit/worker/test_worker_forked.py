@@ -64,6 +64,8 @@ def test_every_call_says_that_the_process_forked() -> None:
             "Client.save": lambda: client.save("m", "m.npz"),
             "Client.load": lambda: client.load("m.npz"),
             "Client.delete": lambda: client.delete("m"),
+            "Client.lock": lambda: client.lock("l"),
+            "Client.barrier": lambda: client.barrier("b", parties=1, step=0),
             "Model.save": lambda: model.save("m.npz"),
             "Model.pull": model.pull,
             "Model.pull_later": model.pull_later,

@@ -1,0 +1,137 @@
+"""The parties that wait at barriers, as the metadata group's leader sees them (L4 live-parties).
+
+Arrivals are not logged: parties poll, so a new leader learns of them. A party is one call, with a random id. Each new
+party starts a new *roll call*, and the barrier passes when enough parties have echoed its number. A process that died
+before its replacement arrived cannot echo that number, so a rank never counts twice. Must not know: gRPC, locks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import field
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server.catalogue.locks.interface import LockLeader
+from paramserver.server.catalogue.locks.records import Locks, PassBarrier
+from paramserver.server.catalogue.locks.waiting import WAIT_MS_MAX, Waiting
+from paramserver.wire.errors import Reason, Refusal
+
+WAITING_MAX = 2048
+"""Parties at all barriers together."""
+SILENCE_MS = WAIT_MS_MAX + 1000
+"""A party that has not polled for this long is dropped."""
+
+
+@dataclass(frozen=True, slots=True)
+class Arrival:
+    """One poll of a party. `roll`: the number in the last response that the party received, or 0."""
+
+    name: str
+    step: int
+    parties: int
+    party: bytes
+    client: str
+    roll: int = 0
+
+
+@dataclass(slots=True)
+class Meeting:
+    """The parties at one barrier, each with its last poll and the time of that poll."""
+
+    parties: int
+    roll: int = 0
+    polls: dict[bytes, tuple[Arrival, int]] = field(default_factory=dict)
+
+    @property
+    def arrivals(self) -> list[Arrival]:
+        return [arrival for arrival, _ in self.polls.values()]
+
+    def reached(self) -> int | None:
+        """The highest step that enough live parties have reached. A party at a later step has passed earlier ones."""
+        steps = sorted((one.step for one in self.arrivals if one.roll == self.roll), reverse=True)
+        return steps[self.parties - 1] if len(steps) >= self.parties else None
+
+
+class Barriers:
+    def __init__(self, leader: LockLeader, state: Callable[[], Locks]) -> None:
+        self._leader = leader
+        self._state = state
+        self._rolls = 0
+        self.meetings: dict[str, Meeting] = {}
+        self.waiting = Waiting()
+
+    def deposed(self) -> None:
+        self.meetings = {}
+        self.waiting.wake(everybody=True)
+
+    async def arrive(self, arrival: Arrival, wait_ms: int) -> Meeting | None:
+        """Returns None once the barrier has passed, or else who is waiting. Raises `Refusal`."""
+        term, name = self._leader.require_leadership().term, arrival.name
+        if not self._passed(arrival):
+            meeting = self._join(arrival, term)
+
+            def has_news() -> bool:
+                asked = len(meeting.polls) >= meeting.parties and meeting.roll != arrival.roll
+                return asked or self._passed(arrival)
+
+            try:
+                if (step := meeting.reached()) is not None:
+                    await self._leader.commit(PassBarrier(name, step, meeting.parties))
+                await self.waiting.until(has_news, wait_ms)
+            except asyncio.CancelledError:
+                self._leave(arrival)
+                raise
+            if not self._passed(arrival):
+                return meeting
+        self._leave(arrival)
+        passed = self._state().barriers.get(name)
+        if passed is not None and passed.step == arrival.step and passed.parties != arrival.parties:
+            raise _disagreement(arrival, f"step {passed.step} was passed with parties={passed.parties}")
+        return None
+
+    def drop_silent(self) -> None:
+        """The leader calls this periodically."""
+        since_ms = self._leader.now_ms() - SILENCE_MS
+        for meeting in list(self.meetings.values()):
+            for arrival, polled_ms in list(meeting.polls.values()):
+                if polled_ms < since_ms:
+                    self._leave(arrival)
+
+    def _passed(self, arrival: Arrival) -> bool:
+        passed = self._state().barriers.get(arrival.name)
+        return passed is not None and passed.step >= arrival.step
+
+    def _join(self, arrival: Arrival, term: int) -> Meeting:
+        if (earlier := self.meetings.get(arrival.name)) is not None:
+            for done in filter(self._passed, earlier.arrivals):
+                self._leave(done)
+        meeting = self.meetings.get(arrival.name) or Meeting(arrival.parties)
+        if meeting.parties != arrival.parties:
+            other = meeting.arrivals[0]
+            raise _disagreement(arrival, f"{other.client} is waiting at step {other.step} with parties={other.parties}")
+        new = arrival.party not in meeting.polls
+        if new and sum(len(one.polls) for one in self.meetings.values()) >= WAITING_MAX:
+            raise Refusal(Reason.TOO_LARGE, f"{WAITING_MAX} parties are waiting at barriers, the cluster's limit")
+        self.meetings[arrival.name] = meeting
+        meeting.polls[arrival.party] = arrival, self._leader.now_ms()
+        if new:
+            self._rolls += 1
+            meeting.roll = (term << 40 | self._rolls) % 2**64  # another leader's numbers differ
+            self.waiting.wake()
+        return meeting
+
+    def _leave(self, arrival: Arrival) -> None:
+        meeting = self.meetings.get(arrival.name)
+        if meeting is not None:
+            meeting.polls.pop(arrival.party, None)
+            if not meeting.polls:
+                del self.meetings[arrival.name]
+
+
+def _disagreement(arrival: Arrival, other: str) -> Refusal:
+    return Refusal(
+        Reason.CONFLICT,
+        f"barrier {arrival.name!r} was called with parties={arrival.parties} at step {arrival.step}, but {other}",
+        hint="pass the same number of parties in every process",
+    )

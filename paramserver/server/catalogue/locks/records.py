@@ -1,0 +1,120 @@
+"""The replicated state of locks and barriers, and the commands that change it.
+
+A lock is a queue of claims, and the first claim holds it (L1 one-holder). A claim gets its fencing token when it joins
+the queue, so the holders' tokens rise (L3 rising-tokens). Of a barrier only the highest passed step is stored. Pure
+functions of immutable values. Must not know: clocks, protobuf, who is waiting at a barrier.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import field, replace
+from typing import TypeAlias
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server.catalogue.sessions import Answer, Session, refusal
+from paramserver.wire.errors import Reason
+
+CLAIMS_MAX = 2048
+"""Holders and waiters of all locks together."""
+BARRIERS_MAX = 4096
+"""Barriers whose passed step is kept. At the limit, the least recently passed one is dropped."""
+RECORD_BYTES = 512
+"""An estimate of the size of one claim or barrier."""
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """A place in a lock's queue. It carries its client's name and secret, so it does not depend on the session."""
+
+    name: str
+    token: int
+    lease_ms: int
+    client: str
+    secret_digest: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class AcquireLock:
+    """Join the queue. With `if_free`, only an empty one."""
+
+    name: str
+    lease_ms: int
+    if_free: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class EndClaim:
+    """The claim was released, or its lease expired."""
+
+    name: str
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class RaiseLockToken:
+    """All later tokens are above `floor`."""
+
+    floor: int
+
+
+@dataclass(frozen=True, slots=True)
+class PassBarrier:
+    name: str
+    step: int
+    parties: int
+
+
+LockCommand: TypeAlias = EndClaim | RaiseLockToken | PassBarrier
+"""Idempotent, so they need no session."""
+
+
+@dataclass(frozen=True, slots=True)
+class Locks:
+    """`last_token` is 0 until the cluster first uses a lock or barrier. `barriers`: least recently passed first."""
+
+    last_token: int = 0
+    queues: Mapping[str, tuple[Claim, ...]] = field(default_factory=dict)
+    barriers: Mapping[str, PassBarrier] = field(default_factory=dict)
+
+    def claims(self) -> Iterator[Claim]:
+        return (claim for queue in self.queues.values() for claim in queue)
+
+    def claim(self, name: str, token: int) -> Claim | None:
+        return next((one for one in self.queues.get(name, ()) if one.token == token), None)
+
+    def holder(self, name: str) -> Claim | None:
+        return next(iter(self.queues.get(name, ())), None)
+
+    def size_bytes(self) -> int:
+        return RECORD_BYTES * (sum(map(len, self.queues.values())) + len(self.barriers))
+
+
+def acquire(locks: Locks, command: AcquireLock, session: Session) -> tuple[Locks, Answer]:
+    """The answer's value is the token, or 0 if the lock is not free and the client does not wait."""
+    queue = locks.queues.get(command.name, ())
+    if queue and command.if_free:
+        return locks, Answer(ok=True)
+    if sum(map(len, locks.queues.values())) >= CLAIMS_MAX:
+        return locks, refusal(Reason.TOO_LARGE, f"the cluster has {CLAIMS_MAX} lock holders and waiters, its limit")
+    claim = Claim(command.name, locks.last_token + 1, command.lease_ms, session.name, session.secret_digest)
+    queues = {**locks.queues, command.name: (*queue, claim)}
+    return replace(locks, last_token=claim.token, queues=queues), Answer(ok=True, value=claim.token)
+
+
+def change(locks: Locks, command: LockCommand) -> Locks:
+    match command:
+        case RaiseLockToken(floor):
+            return replace(locks, last_token=max(locks.last_token, floor))
+        case EndClaim(name, token):
+            queues = {**locks.queues, name: tuple(one for one in locks.queues.get(name, ()) if one.token != token)}
+            if not queues[name]:
+                del queues[name]
+            return replace(locks, queues=queues)
+        case PassBarrier(name, step):
+            barriers = dict(locks.barriers)
+            earlier = barriers.pop(name, None)
+            barriers[name] = earlier if earlier is not None and earlier.step >= step else command
+            if len(barriers) > BARRIERS_MAX:
+                del barriers[next(iter(barriers))]
+            return replace(locks, barriers=barriers)

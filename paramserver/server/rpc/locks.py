@@ -1,0 +1,136 @@
+"""The `Locks` service, at the metadata group's leader: checks requests for locks and barriers, and serves them."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+
+import grpc
+
+from paramserver.server.catalogue.leader import CatalogueLeader
+from paramserver.server.catalogue.locks.barriers import Arrival, Meeting
+from paramserver.server.catalogue.locks.records import AcquireLock, RaiseLockToken
+from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.known_answers import LOCKS
+from paramserver.server.rpc.calls import Calls, Context
+from paramserver.server.rpc.catalogue import _caller, _length
+from paramserver.server.security.clock import ClusterClock
+from paramserver.server.security.tokens import CALLER, forbidden
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import Reason, Refusal, invalid, refuse_problems
+from paramserver.wire.listing import listed
+from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN, NUMBER_MAX, PARTIES_MAX, PARTY_BYTES
+from paramserver.wire.spec import composed, name_problems
+
+SERVICE = "paramserver.v1.Locks"
+PASSED_LISTED_MAX = 100
+"""`List` includes this many of the most recently passed barriers."""
+
+
+class LocksService:
+    def __init__(self, leader: CatalogueLeader, machine: CatalogueMachine, wall: ClusterClock | None = None) -> None:
+        self._leader = leader
+        self._machine = machine
+        self._wall = wall or ClusterClock()
+
+    def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
+        methods = {
+            "Acquire": calls.unary(pb.AcquireLockRequest, self.acquire),
+            "Renew": calls.unary(pb.RenewLockRequest, self.renew),
+            "Release": calls.unary(pb.ReleaseLockRequest, self.release),
+            "Arrive": calls.unary(pb.ArriveRequest, self.arrive),
+            "List": calls.unary(pb.ListLocksRequest, self.list_all),
+        }
+        return grpc.method_handlers_generic_handler(SERVICE, methods)
+
+    async def acquire(self, request: pb.AcquireLockRequest, context: Context = None) -> pb.AcquireLockResponse:
+        name, caller = _allowed(request.name), _caller(request.session, request.sequence, request.secret)
+        if request.lease_ms:
+            _within("lease_ms", request.lease_ms, LEASE_MS_MIN, LEASE_MS_MAX)
+        lease_ms = request.lease_ms or min(self._leader.lease_ms, LEASE_MS_MAX)
+        await self._enable()
+        token = (await self._leader.commit_for(caller, AcquireLock(name, lease_ms, request.if_free))).value
+        holder = self._machine.locks.holder(name)
+        return pb.AcquireLockResponse(token=token, holder=holder.client if holder is not None else "")
+
+    async def renew(self, request: pb.RenewLockRequest, context: Context = None) -> pb.RenewLockResponse:
+        name, digest = _allowed(request.name), _caller(0, 0, request.secret).secret_digest
+        queue = await self._leader.lock_leases.renew(name, request.token, digest, request.wait_ms)
+        if not queue:
+            return pb.RenewLockResponse()
+        return pb.RenewLockResponse(place=len(queue), holder=queue[0].client, lease_ms=queue[-1].lease_ms)
+
+    async def release(self, request: pb.ReleaseLockRequest, context: Context = None) -> pb.ReleaseLockResponse:
+        name, digest = _allowed(request.name), _caller(0, 0, request.secret).secret_digest
+        await self._leader.lock_leases.release(name, request.token, digest)
+        return pb.ReleaseLockResponse()
+
+    async def arrive(self, request: pb.ArriveRequest, context: Context = None) -> pb.ArriveResponse:
+        name = _allowed(request.name)
+        refuse_problems(name_problems("client", request.client))
+        _within("step", request.step, 0, NUMBER_MAX)
+        _within("parties", request.parties, 1, PARTIES_MAX)
+        _length("party", request.party, PARTY_BYTES, PARTY_BYTES)
+        await self._enable()
+        arrival = Arrival(name, request.step, request.parties, request.party, request.client, request.roll)
+        meeting = await self._leader.barriers.arrive(arrival, request.wait_ms)
+        if meeting is None:
+            return pb.ArriveResponse(passed=True)
+        present = [one.client for one in meeting.arrivals if one.step >= request.step]
+        return pb.ArriveResponse(roll=meeting.roll, arrived=len(present), clients=listed(present, ", "))
+
+    async def list_all(self, _: pb.ListLocksRequest, context: Context = None) -> pb.ListLocksResponse:
+        await self._leader.confirmed()
+        locks, meetings = self._machine.locks, self._leader.barriers.meetings
+        response = pb.ListLocksResponse()
+        for name, queue in sorted(locks.queues.items()):
+            lock = response.locks.add(name=name)
+            for one in queue:
+                lock.queue.add(client=one.client, token=one.token, ends_in_ms=self._leader.lock_leases.ends_in_ms(one))
+        for name in sorted({*meetings, *list(locks.barriers)[-PASSED_LISTED_MAX:]}):
+            passed = locks.barriers.get(name)
+            meeting = meetings.get(name) or Meeting(locks.barriers[name].parties)
+            barrier = response.barriers.add(name=name, parties=meeting.parties)
+            if passed is not None:
+                barrier.passed_step = passed.step
+            for arrival in meeting.arrivals:
+                if passed is None or arrival.step > passed.step:
+                    barrier.waiting.add(client=arrival.client, step=arrival.step)
+        return response
+
+    async def raise_tokens(self, floor: int) -> None:
+        """Make later tokens higher than `floor`, and than the Unix time in microseconds. No cluster issues a token per
+        microsecond, so they also exceed those of every earlier cluster (L3 rising-tokens). Raises `Refusal`."""
+        _within("lock_token", floor, 0, NUMBER_MAX)
+        self._leader.require_leadership()
+        if not self._machine.locks.last_token and (nodes := self._leader.lacking(LOCKS)):
+            lacking = listed((f"node {node}" for node in nodes), ", ")
+            raise Refusal(
+                Reason.CONFLICT,
+                f"locks and barriers need support on every node, and {lacking} may run an older version: no current "
+                "version has responded there since this server started",
+                hint=f"upgrade or start {lacking} with this server's version",
+            )
+        await self._leader.commit(RaiseLockToken(max(1, floor, int(self._wall.now_s() * 1e6))))
+
+    async def _enable(self) -> None:
+        """Before the cluster's first lock or barrier."""
+        self._leader.require_leadership()
+        if not self._machine.locks.last_token:
+            await self.raise_tokens(0)
+
+
+def _allowed(name: str) -> str:
+    """The name in its normal form. Raises `Refusal` if it is invalid, or the access token does not cover it."""
+    refuse_problems(name_problems("name", name))
+    name, caller = composed(name), CALLER.get()
+    if caller is not None and caller.models and not fnmatchcase(name, composed(caller.models)):
+        raise forbidden(
+            f"{caller.name} is limited to names that match {caller.models}, so it cannot use {name!r}",
+            "choose a name that matches, or use a token with another --model pattern",
+        )
+    return name
+
+
+def _within(field: str, value: int, least: int, most: int) -> None:
+    if not least <= value <= most:
+        raise invalid(field, f"{least} to {most}", value)

@@ -1,0 +1,17 @@
+"""A barrier counts arrivals without a roll call, so a restarted rank counts twice."""
+
+import pytest
+
+from paramserver.server.catalogue.locks.barriers import Meeting
+
+NAME = "barrier_counts_the_dead"
+HAZARD = "33: a barrier counts a dead party and its replacement (L4)"
+CAUGHT_BY = ["tests/simulation/test_simulation_locks.py::test_locks_exclude_and_barriers_wait_under_faults"]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    def reached(self: Meeting) -> int | None:
+        steps = sorted((one.step for one in self.arrivals), reverse=True)
+        return steps[self.parties - 1] if len(steps) >= self.parties else None
+
+    monkeypatch.setattr(Meeting, "reached", reached)

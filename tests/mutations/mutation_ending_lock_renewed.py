@@ -1,0 +1,20 @@
+"""The leader renews a claim whose end it has already proposed."""
+
+from typing import Any
+
+import pytest
+
+from paramserver.server.catalogue.locks.leases import LockLeases
+
+NAME = "ending_lock_renewed"
+HAZARD = "33: a lease is renewed while its expiry is being committed (L2)"
+CAUGHT_BY = ["tests/unit/catalogue/test_catalogue_locks.py::test_a_claim_is_not_renewed_once_its_end_was_proposed"]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def renew(self: LockLeases, *arguments: Any) -> Any:
+        self._ending.clear()
+        return await original(self, *arguments)
+
+    original = LockLeases.renew
+    monkeypatch.setattr(LockLeases, "renew", renew)

@@ -1,0 +1,18 @@
+"""A new leader counts the leases that it has never renewed from time 0."""
+
+import pytest
+
+from paramserver.server.catalogue.locks.leases import LockLeases
+
+NAME = "lock_lease_not_restarted"
+HAZARD = "33: a new leader ends a lease that its predecessor renewed (L2)"
+CAUGHT_BY = ["tests/simulation/test_simulation_locks.py::test_locks_exclude_and_barriers_wait_under_faults"]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    def deposed(self: LockLeases) -> None:
+        original(self)
+        self._renewed_ms = {claim.token: 0 for claim in self._state().claims()}
+
+    original = LockLeases.deposed
+    monkeypatch.setattr(LockLeases, "deposed", deposed)

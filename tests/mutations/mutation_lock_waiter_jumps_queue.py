@@ -1,0 +1,22 @@
+"""A new claim goes directly behind the holder."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from paramserver.server.catalogue.locks import records
+
+NAME = "lock_waiter_jumps_queue"
+HAZARD = "33: a later waiter is served first, so the token falls (L1, L3)"
+CAUGHT_BY = ["tests/simulation/test_simulation_locks.py::test_locks_exclude_and_barriers_wait_under_faults"]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    def acquire(locks: records.Locks, command: records.AcquireLock, session: Any) -> Any:
+        locks, answer = original(locks, command, session)
+        first, *others = locks.queues[command.name]
+        return replace(locks, queues={**locks.queues, command.name: (first, *others[-1:], *others[:-1])}), answer
+
+    original = records.acquire
+    monkeypatch.setattr(records, "acquire", acquire)

@@ -1,0 +1,13 @@
+"""A holder relies on its lock until a server says otherwise, also after a pause."""
+
+import pytest
+
+from paramserver.worker.cluster import locks
+
+NAME = "paused_holder_keeps_lock"
+HAZARD = "33: a paused holder still believes that it has the lock (L2)"
+CAUGHT_BY = ["tests/simulation/test_simulation_locks.py::test_locks_exclude_and_barriers_wait_under_faults"]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "TRUSTED", 1000.0)

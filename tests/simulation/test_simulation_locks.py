@@ -1,0 +1,36 @@
+"""Clients compete for locks and meet at a barrier on simulated clusters, while servers fail and clients are killed and
+paused (L1 one-holder, L2 holder-knows-first, L3 rising-tokens, L4 live-parties)."""
+
+from collections import Counter
+
+import pytest
+
+from paramserver.lab.simulation.campaign import LOCKS, run_one
+
+MET = (
+    "locks granted",
+    "locks lost",
+    "waits given up",
+    "contender killed",
+    "contender paused",
+    "party killed",
+    "barriers passed",
+    "barriers repeated",
+)
+
+
+@pytest.mark.timeout(200)
+def test_locks_exclude_and_barriers_wait_under_faults() -> None:
+    counts: Counter[str] = Counter()
+    for seed in (0, 1):
+        report = run_one(seed, kind=LOCKS)
+        report.raise_if_failed()
+        counts.update(report.counts)
+    assert not [what for what in MET if not counts[what]], counts
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_many_seeds() -> None:
+    for seed in range(60):
+        run_one(seed, kind=LOCKS).raise_if_failed()

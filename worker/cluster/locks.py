@@ -1,0 +1,194 @@
+"""The client's side of locks and barriers, on the client's event loop.
+
+A holder counts its lease from when it *sent* the last successful renewal, and the leader from when it received it. The
+holder therefore gives up the lock before the servers can grant it again (L2 holder-knows-first). Must not know:
+threads, timeouts of the user's calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from typing import Any
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.cluster.catalogue import Catalogue
+from paramserver.worker.errors import (
+    Cancelled,
+    DeadlineExceeded,
+    FailedPrecondition,
+    ParameterServerError,
+    ProtocolError,
+)
+from paramserver.worker.transport.network import Method
+
+log = logging.getLogger("paramserver")
+
+RENEWALS_PER_LEASE = 4
+TRUSTED = 0.95
+"""The part of a lease that a holder relies on. The rest allows for clocks that run at different rates."""
+POLL_MS = 1000
+RELEASE_S = 30.0
+"""How long a release is retried. After that the lease has to expire."""
+
+
+async def _ask(catalogue: Catalogue, method: Method, request: Any) -> Any:
+    try:
+        if method is Method.ACQUIRE_LOCK:
+            return await catalogue._command(method, request)
+        return await catalogue._call(method, request)
+    except ProtocolError:
+        cause = "a server runs an older version that supports neither locks nor barriers"
+        raise FailedPrecondition(cause, "upgrade all servers") from None
+
+
+async def list_locks(catalogue: Catalogue) -> pb.ListLocksResponse:
+    response: pb.ListLocksResponse = await _ask(catalogue, Method.LIST_LOCKS, pb.ListLocksRequest())
+    return response
+
+
+class Claim:
+    """One acquisition of a lock, from joining the queue to the release. `lease_ms` 0 is the servers' default.
+
+    One task does all the work, so a caller that gives up at any moment leaves nothing in the queue. Any thread may read
+    the attributes and `remaining_s`.
+    """
+
+    def __init__(self, catalogue: Catalogue, name: str, lease_ms: int, *, if_free: bool = False) -> None:
+        self._catalogue = catalogue
+        self._name = name
+        self._asked_ms = lease_ms
+        self._if_free = if_free
+        self._until_s = 0.0
+        self._abandoned = False
+        self._decided = asyncio.Event()
+        self._error: ParameterServerError | None = None
+        self._keeping: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[None] | None = None
+        self.token = 0
+        self.lease_s = 0.0
+        self.queued_behind = ""
+        """Describes the holder, while this claim waits."""
+        self.lost = ""
+        """Why the lock was lost."""
+
+    def remaining_s(self) -> float:
+        """How long the lock is certainly held without another renewal. 0: it is not held."""
+        if self.task is None or self._abandoned or self.lost or self.task.done():
+            return 0.0
+        return max(0.0, self._until_s - self.task.get_loop().time())
+
+    def why(self) -> str:
+        return self._catalogue.problem or self.queued_behind
+
+    async def granted(self) -> None:
+        """Wait for the lock. A cancelled call keeps the place in the queue, until `abandon`."""
+        if self.task is None:
+            self.task = asyncio.create_task(self._run(), name=f"lock {self._name}")
+        await self._decided.wait()
+        if self._error is not None:
+            raise self._error
+        if self._abandoned:
+            raise Cancelled(f"acquiring lock {self._name!r} was cancelled", "the client was closed while it waited")
+
+    def abandon(self) -> None:
+        """Give up the lock or the place in its queue. `task` ends when the servers know."""
+        self._abandoned = True
+        if self._keeping is not None:
+            self._keeping.cancel()
+
+    async def release(self) -> None:
+        self.abandon()
+        if self.task is not None:
+            await asyncio.wait([self.task])
+
+    async def _run(self) -> None:
+        try:
+            # A waiter whose lease expires joins the queue again.
+            while not self._abandoned and not self._decided.is_set():
+                await self._join()
+                if not self._abandoned:
+                    self._keeping = asyncio.create_task(self._keep(), name=f"lease of lock {self._name}")
+                    await asyncio.wait([self._keeping])
+                    if not self._keeping.cancelled():
+                        self._keeping.result()
+        except ParameterServerError as error:
+            self._error = error
+        self._decided.set()
+        if self.token:
+            request = pb.ReleaseLockRequest(name=self._name, token=self.token, secret=self._catalogue._session.secret)
+            with contextlib.suppress(ParameterServerError, TimeoutError):
+                async with asyncio.timeout(RELEASE_S):
+                    await _ask(self._catalogue, Method.RELEASE_LOCK, request)
+
+    async def _join(self) -> None:
+        request = pb.AcquireLockRequest(name=self._name, lease_ms=self._asked_ms, if_free=self._if_free)
+        response = await _ask(self._catalogue, Method.ACQUIRE_LOCK, request)
+        self.token = response.token
+        if not self.token:
+            self.queued_behind = f"held by {response.holder or 'another client'}"
+            raise DeadlineExceeded(f"lock {self._name!r} is not free", why=self.queued_behind)
+
+    async def _keep(self) -> None:
+        now_s, wait_ms = asyncio.get_running_loop().time, 0
+        while True:
+            sent_s = now_s()
+            response = await self._renew(wait_ms)
+            if not response.place:
+                return
+            self.lease_s = response.lease_ms / 1000
+            if response.place == 1 and now_s() - sent_s < self.lease_s / 2:  # otherwise it renews first
+                break
+            self.queued_behind = f"held by {response.holder}; this client is waiter {response.place - 1}"
+            wait_ms = min(POLL_MS, response.lease_ms // RENEWALS_PER_LEASE)
+        self._until_s = sent_s + TRUSTED * self.lease_s
+        self._decided.set()
+        self.lost = await self._hold(sent_s)
+        log.warning("lock %r was lost, and token %d is stale: %s", self._name, self.token, self.lost)
+
+    async def _hold(self, sent_s: float) -> str:
+        """Renew the lease until the lock is lost, and return the reason."""
+        now_s = asyncio.get_running_loop().time
+        try:
+            while True:
+                async with asyncio.timeout_at(self._until_s):
+                    await asyncio.sleep(sent_s + self.lease_s / RENEWALS_PER_LEASE - now_s())
+                    sent_s = now_s()
+                    response = await self._renew(0)
+                if not response.place or not self.remaining_s():
+                    return self.expiry()
+                self._until_s = sent_s + TRUSTED * self.lease_s
+        except TimeoutError:
+            return self.expiry()
+        except ParameterServerError as error:
+            return f"its renewal was rejected: {error.cause}"
+
+    def expiry(self) -> str:
+        cause = self._catalogue.problem or "this process was paused, or the servers did not respond"
+        return f"its lease of {self.lease_s:g} s was not renewed in time ({cause})"
+
+    async def _renew(self, wait_ms: int) -> Any:
+        secret = self._catalogue._session.secret
+        request = pb.RenewLockRequest(name=self._name, token=self.token, secret=secret, wait_ms=wait_ms)
+        return await _ask(self._catalogue, Method.RENEW_LOCK, request)
+
+
+class Party:
+    """One call of a barrier. `party`: random bytes that identify it."""
+
+    def __init__(self, catalogue: Catalogue, name: str, *, parties: int, step: int, party: bytes) -> None:
+        self._catalogue = catalogue
+        self._request = pb.ArriveRequest(name=name, step=step, parties=parties, party=party, client=catalogue._name)
+        self._waiting = ""
+
+    def why(self) -> str:
+        return self._catalogue.problem or self._waiting
+
+    async def wait(self) -> bool:
+        """Returns False if the barrier had passed before this call."""
+        request = self._request
+        while not (response := await _ask(self._catalogue, Method.ARRIVE, request)).passed:
+            request.roll, request.wait_ms = response.roll, POLL_MS
+            self._waiting = f"{response.arrived} of {request.parties} parties have arrived: {response.clients}"
+        return bool(request.roll)
