@@ -101,6 +101,7 @@ nav:
           - guide/partial-gradients.md
           - guide/precision.md
           - guide/diloco.md
+          - guide/locks.md
           - models.md
       - Inference:
           - guide/publish.md

@@ -10,6 +10,7 @@ ParameterServerError
 ├── FailedPrecondition
 │   ├── RankTaken
 │   ├── Gone
+│   ├── LockLost
 │   └── StepPassed
 ├── Unavailable
 │   └── ResourceExhausted
@@ -156,6 +157,10 @@ class Gone(FailedPrecondition):
         self.version = version
 
 
+class LockLost(FailedPrecondition):
+    """The lease of a lock ended before the lock was released, so another client may hold it with a higher token."""
+
+
 class StepPassed(FailedPrecondition):
     """The model advanced without this handle's gradient, because another worker pushed the step."""
 
@@ -270,6 +275,7 @@ __all__ = [
     "Forked",
     "Gone",
     "InvalidArgument",
+    "LockLost",
     "NonFinite",
     "NormTooLarge",
     "NotFound",

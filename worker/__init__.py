@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from paramserver.worker.device.scaling import LossScale
     from paramserver.worker.futures import Future
     from paramserver.worker.link import Link
+    from paramserver.worker.locks import Lock
     from paramserver.worker.model import Model
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
@@ -36,6 +37,7 @@ _HOMES = {
     "Future": "paramserver.worker.futures",
     "Handover": "paramserver.worker.push.handover",
     "Link": "paramserver.worker.link",
+    "Lock": "paramserver.worker.locks",
     "LossScale": "paramserver.worker.device.scaling",
     "Model": "paramserver.worker.model",
     "Published": "paramserver.worker.publish.publisher",
@@ -60,6 +62,7 @@ __all__ = [
     "Future",
     "Handover",
     "Link",
+    "Lock",
     "LossScale",
     "Model",
     "Published",

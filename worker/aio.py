@@ -36,6 +36,7 @@ from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.consistency import Consistency
 from paramserver.worker.environment import from_environment
 from paramserver.worker.futures import settled
+from paramserver.worker.locks import AsyncLock
 from paramserver.worker.model import Model as BlockingModel
 from paramserver.worker.model_gather import Gathered
 from paramserver.worker.param_groups import Hyperparameters, ParamGroups
@@ -279,6 +280,20 @@ class Client:
         It takes the same arguments and raises the same errors as [`paramserver.Client.delete`][].
         """
         await settled(self._client._start_delete(name, force, timeout))
+
+    def lock(self, name: str, *, lease: float | None = None, timeout: float | None = None) -> AsyncLock:
+        """Return a distributed lock. Acquire it with `async with` or `await lock.acquire()`.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.lock`][].
+        """
+        return AsyncLock(self._client, name, lease, timeout)
+
+    async def barrier(self, name: str, *, parties: int, step: int, timeout: float | None = None) -> bool:
+        """Wait until `parties` callers have reached this step of the barrier.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.barrier`][].
+        """
+        return await settled(self._client._start_barrier(name, parties, step, timeout))
 
     async def close(self, *, release: bool = True) -> None:
         """Close all models and the connection.

@@ -47,6 +47,7 @@ from paramserver.worker.errors import (
 )
 from paramserver.worker.file_limit import check_descriptors
 from paramserver.worker.futures import Future
+from paramserver.worker.locks import ClientLocks
 from paramserver.worker.model import Model
 from paramserver.worker.model_admin import ModelAdmin
 from paramserver.worker.model_creation import ModelCreator
@@ -138,7 +139,7 @@ def client_of(
     return Client(addresses, name=name or _default_name(), timeout=timeout, policy=policy, zone=zone, network=network)
 
 
-class Client(ModelAdmin):
+class Client(ClientLocks, ModelAdmin):
     """A connection to a cluster, as returned by `connect`. Use it as a context manager.
 
     Several threads may share a client, but only one thread at a time may use each model. Calls raise `Closed` after
@@ -470,7 +471,7 @@ class Client(ModelAdmin):
         A second call does nothing, and neither does a call in a forked child.
 
         Args:
-            release: Release the ranks now. Otherwise they become free when their leases expire.
+            release: Release the ranks and locks now. Otherwise they become free when their leases expire.
 
         Raises:
             FailedPrecondition: It was called from a callback of this client.
@@ -485,6 +486,8 @@ class Client(ModelAdmin):
             self._calls.closed = True
             models, self._models = self._models, []
         self._forget()
+        if release:
+            self._release_locks()
         for model in models:
             release = model._close(release) and release  # where nobody answers, not every model waits for that
         try:

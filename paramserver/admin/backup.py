@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -145,6 +146,7 @@ def _write(client: Client, to: Unfinished, cut: Cut, timeout_s: float, report: R
     kept = replace(
         there,
         tokens=cut.tokens,
+        lock_token=cut.lock_token,
         models=tuple(one for one in there.models if (one.model, one.generation, one.step, one.rates) in now),
         published=tuple(one for one in there.published if one.digest in digests),
     )
@@ -266,6 +268,8 @@ def restore(
     admin.restore_tokens(manifest.tokens, check_only=True)
     _led(admin)
     there = _restored(client, folder, manifest)
+    if manifest.lock_token and not admin.restore_lock_token(lock_token_floor(manifest, time.time())):
+        raise BackupError("the backup has locks, but the servers run an older version", "upgrade all servers")
     for model in manifest.models:
         if model.name in there:
             report.line(f"{model.name}: already restored")
@@ -281,6 +285,18 @@ def restore(
         if [one.digest.hex() for one in made.published] == [one.digest for one in versions]:
             admin.restore_epochs(made.model, made.generation, [one.epoch for one in versions])
     return admin.restore_tokens(manifest.tokens)
+
+
+def lock_token_floor(manifest: Manifest, now_s: float) -> int:
+    """A number above every fencing token that the old cluster can have issued, also since the backup. It allows for one
+    token per microsecond, and does not depend on the clocks of either cluster (L3 rising-tokens)."""
+    elapsed_s = now_s - datetime.fromisoformat(manifest.finished).timestamp()
+    if elapsed_s < 0:
+        raise BackupError(
+            f"this machine's clock is behind the time of the backup, {manifest.finished}, so lock tokens could repeat",
+            "synchronize the clock (NTP), and run the command again",
+        )
+    return manifest.lock_token + round(elapsed_s * 1e6)
 
 
 def _load(client: Client, folder: Path, model: StoredModel, timeout_s: float, report: Report) -> None:

@@ -33,6 +33,7 @@ from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.groups import Groups, propose
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.server.rpc.limits import Limits
+from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.node_client import WAITING, GrpcNodeClient
 from paramserver.server.rpc.orders import Orders
 from paramserver.server.rpc.pull import Puller
@@ -162,6 +163,7 @@ class Assembly:
             post=post,
             lacking=lacking,
         )
+        self._locks = LocksService(self.catalogue_leader, catalogue, wall)
         self.admin = AdminService(
             identity=identity,
             groups=self.groups,
@@ -173,7 +175,7 @@ class Assembly:
             disk_full=disk_full,
             reshape=ReshapeService(self.catalogue_leader, catalogue),
             tokens=TokensService(self.catalogue_leader, catalogue, secured=secured, wall=wall),
-            backup=BackupService(self.catalogue_leader, catalogue, secured=secured),
+            backup=BackupService(self.catalogue_leader, catalogue, secured=secured, wall=wall),
             load=self.load,
             picture=picture,
         )
@@ -201,6 +203,7 @@ class Assembly:
                 members=lambda: self._members() if self._folder.activated else {},
             ).handlers(clients),
             self.data.handlers(clients),
+            self._locks.handlers(clients),
             WatchService(
                 self.board, self._watchers, node=me.node, address=me.address, cluster=me.cluster, zone=me.zone
             ).handlers(clients),

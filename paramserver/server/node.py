@@ -42,7 +42,7 @@ from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.graceful_stop import hand_over
 from paramserver.server.idle_connections import IdleConnections
-from paramserver.server.known_answers import GROUPS, check_arithmetic, known_answers, needed
+from paramserver.server.known_answers import GROUPS, LOCKS, check_arithmetic, known_answers, needed
 from paramserver.server.observe.contribution import Contribution
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
@@ -488,6 +488,8 @@ class Node:
         """The known answers that another node needs in order to hold the shards here."""
         shards = self._parts.shards_here()
         names = {name for shard in shards for name in needed(shard.info.create.spec)}
+        if self._parts.catalogue.locks.last_token:
+            names.add(LOCKS)
         return names | {GROUPS for shard in shards if shard.extended}
 
     def _specs(self) -> list[ModelSpec]:

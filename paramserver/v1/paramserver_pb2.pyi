@@ -2580,6 +2580,414 @@ class GetStateResponse(google.protobuf.message.Message):
 global___GetStateResponse = GetStateResponse
 
 @typing.final
+class AcquireLockRequest(google.protobuf.message.Message):
+    """---- locks and barriers
+    `lease_ms` 0: the servers' default. `if_free`: do not wait behind another claim.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: builtins.int
+    SEQUENCE_FIELD_NUMBER: builtins.int
+    SECRET_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
+    LEASE_MS_FIELD_NUMBER: builtins.int
+    IF_FREE_FIELD_NUMBER: builtins.int
+    session: builtins.int
+    sequence: builtins.int
+    secret: builtins.bytes
+    name: builtins.str
+    lease_ms: builtins.int
+    if_free: builtins.bool
+    def __init__(
+        self,
+        *,
+        session: builtins.int = ...,
+        sequence: builtins.int = ...,
+        secret: builtins.bytes = ...,
+        name: builtins.str = ...,
+        lease_ms: builtins.int = ...,
+        if_free: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["if_free", b"if_free", "lease_ms", b"lease_ms", "name", b"name", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+
+global___AcquireLockRequest = AcquireLockRequest
+
+@typing.final
+class AcquireLockResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: builtins.int
+    HOLDER_FIELD_NUMBER: builtins.int
+    token: builtins.int
+    holder: builtins.str
+    def __init__(
+        self,
+        *,
+        token: builtins.int = ...,
+        holder: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["holder", b"holder", "token", b"token"]) -> None: ...
+
+global___AcquireLockResponse = AcquireLockResponse
+
+@typing.final
+class RenewLockRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    TOKEN_FIELD_NUMBER: builtins.int
+    SECRET_FIELD_NUMBER: builtins.int
+    WAIT_MS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    token: builtins.int
+    secret: builtins.bytes
+    wait_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        token: builtins.int = ...,
+        secret: builtins.bytes = ...,
+        wait_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "secret", b"secret", "token", b"token", "wait_ms", b"wait_ms"]) -> None: ...
+
+global___RenewLockRequest = RenewLockRequest
+
+@typing.final
+class RenewLockResponse(google.protobuf.message.Message):
+    """`place` in the queue: 1 holds the lock; 0: the claim has ended. The lease counts from when the request was sent."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PLACE_FIELD_NUMBER: builtins.int
+    HOLDER_FIELD_NUMBER: builtins.int
+    LEASE_MS_FIELD_NUMBER: builtins.int
+    place: builtins.int
+    holder: builtins.str
+    lease_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        place: builtins.int = ...,
+        holder: builtins.str = ...,
+        lease_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["holder", b"holder", "lease_ms", b"lease_ms", "place", b"place"]) -> None: ...
+
+global___RenewLockResponse = RenewLockResponse
+
+@typing.final
+class ReleaseLockRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    TOKEN_FIELD_NUMBER: builtins.int
+    SECRET_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    token: builtins.int
+    secret: builtins.bytes
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        token: builtins.int = ...,
+        secret: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "secret", b"secret", "token", b"token"]) -> None: ...
+
+global___ReleaseLockRequest = ReleaseLockRequest
+
+@typing.final
+class ReleaseLockResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___ReleaseLockResponse = ReleaseLockResponse
+
+@typing.final
+class ArriveRequest(google.protobuf.message.Message):
+    """`party`: 16 random bytes that identify the call. `roll`: from the previous response, which proves that the caller lives."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    PARTIES_FIELD_NUMBER: builtins.int
+    PARTY_FIELD_NUMBER: builtins.int
+    CLIENT_FIELD_NUMBER: builtins.int
+    ROLL_FIELD_NUMBER: builtins.int
+    WAIT_MS_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    step: builtins.int
+    parties: builtins.int
+    party: builtins.bytes
+    client: builtins.str
+    roll: builtins.int
+    wait_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        step: builtins.int = ...,
+        parties: builtins.int = ...,
+        party: builtins.bytes = ...,
+        client: builtins.str = ...,
+        roll: builtins.int = ...,
+        wait_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["client", b"client", "name", b"name", "parties", b"parties", "party", b"party", "roll", b"roll", "step", b"step", "wait_ms", b"wait_ms"]) -> None: ...
+
+global___ArriveRequest = ArriveRequest
+
+@typing.final
+class ArriveResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PASSED_FIELD_NUMBER: builtins.int
+    ROLL_FIELD_NUMBER: builtins.int
+    ARRIVED_FIELD_NUMBER: builtins.int
+    CLIENTS_FIELD_NUMBER: builtins.int
+    passed: builtins.bool
+    roll: builtins.int
+    arrived: builtins.int
+    clients: builtins.str
+    def __init__(
+        self,
+        *,
+        passed: builtins.bool = ...,
+        roll: builtins.int = ...,
+        arrived: builtins.int = ...,
+        clients: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["arrived", b"arrived", "clients", b"clients", "passed", b"passed", "roll", b"roll"]) -> None: ...
+
+global___ArriveResponse = ArriveResponse
+
+@typing.final
+class ListLocksRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___ListLocksRequest = ListLocksRequest
+
+@typing.final
+class QueuedClient(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLIENT_FIELD_NUMBER: builtins.int
+    TOKEN_FIELD_NUMBER: builtins.int
+    ENDS_IN_MS_FIELD_NUMBER: builtins.int
+    client: builtins.str
+    token: builtins.int
+    ends_in_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        client: builtins.str = ...,
+        token: builtins.int = ...,
+        ends_in_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["client", b"client", "ends_in_ms", b"ends_in_ms", "token", b"token"]) -> None: ...
+
+global___QueuedClient = QueuedClient
+
+@typing.final
+class LockDescription(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    QUEUE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    @property
+    def queue(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___QueuedClient]: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        queue: collections.abc.Iterable[global___QueuedClient] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "queue", b"queue"]) -> None: ...
+
+global___LockDescription = LockDescription
+
+@typing.final
+class WaitingParty(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLIENT_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    client: builtins.str
+    step: builtins.int
+    def __init__(
+        self,
+        *,
+        client: builtins.str = ...,
+        step: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["client", b"client", "step", b"step"]) -> None: ...
+
+global___WaitingParty = WaitingParty
+
+@typing.final
+class BarrierDescription(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    PARTIES_FIELD_NUMBER: builtins.int
+    PASSED_STEP_FIELD_NUMBER: builtins.int
+    WAITING_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    parties: builtins.int
+    passed_step: builtins.int
+    @property
+    def waiting(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WaitingParty]: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        parties: builtins.int = ...,
+        passed_step: builtins.int | None = ...,
+        waiting: collections.abc.Iterable[global___WaitingParty] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_passed_step", b"_passed_step", "passed_step", b"passed_step"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_passed_step", b"_passed_step", "name", b"name", "parties", b"parties", "passed_step", b"passed_step", "waiting", b"waiting"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_passed_step", b"_passed_step"]) -> typing.Literal["passed_step"] | None: ...
+
+global___BarrierDescription = BarrierDescription
+
+@typing.final
+class ListLocksResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LOCKS_FIELD_NUMBER: builtins.int
+    BARRIERS_FIELD_NUMBER: builtins.int
+    @property
+    def locks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LockDescription]: ...
+    @property
+    def barriers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BarrierDescription]: ...
+    def __init__(
+        self,
+        *,
+        locks: collections.abc.Iterable[global___LockDescription] | None = ...,
+        barriers: collections.abc.Iterable[global___BarrierDescription] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["barriers", b"barriers", "locks", b"locks"]) -> None: ...
+
+global___ListLocksResponse = ListLocksResponse
+
+@typing.final
+class AcquireLock(google.protobuf.message.Message):
+    """Commands and snapshot records of group 0 (never on the wire)."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    LEASE_MS_FIELD_NUMBER: builtins.int
+    IF_FREE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    lease_ms: builtins.int
+    if_free: builtins.bool
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        lease_ms: builtins.int = ...,
+        if_free: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["if_free", b"if_free", "lease_ms", b"lease_ms", "name", b"name"]) -> None: ...
+
+global___AcquireLock = AcquireLock
+
+@typing.final
+class EndClaim(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    TOKEN_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    token: builtins.int
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        token: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "token", b"token"]) -> None: ...
+
+global___EndClaim = EndClaim
+
+@typing.final
+class RaiseLockToken(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FLOOR_FIELD_NUMBER: builtins.int
+    floor: builtins.int
+    def __init__(
+        self,
+        *,
+        floor: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["floor", b"floor"]) -> None: ...
+
+global___RaiseLockToken = RaiseLockToken
+
+@typing.final
+class PassBarrier(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    PARTIES_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    step: builtins.int
+    parties: builtins.int
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        step: builtins.int = ...,
+        parties: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "parties", b"parties", "step", b"step"]) -> None: ...
+
+global___PassBarrier = PassBarrier
+
+@typing.final
+class ClaimRecord(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    TOKEN_FIELD_NUMBER: builtins.int
+    LEASE_MS_FIELD_NUMBER: builtins.int
+    CLIENT_FIELD_NUMBER: builtins.int
+    SECRET_DIGEST_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    token: builtins.int
+    lease_ms: builtins.int
+    client: builtins.str
+    secret_digest: builtins.bytes
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        token: builtins.int = ...,
+        lease_ms: builtins.int = ...,
+        client: builtins.str = ...,
+        secret_digest: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["client", b"client", "lease_ms", b"lease_ms", "name", b"name", "secret_digest", b"secret_digest", "token", b"token"]) -> None: ...
+
+global___ClaimRecord = ClaimRecord
+
+@typing.final
 class AnnouncementsRequest(google.protobuf.message.Message):
     """---- announcements"""
 
@@ -3935,8 +4343,11 @@ class BackupResponse(google.protobuf.message.Message):
     TOKENS_FIELD_NUMBER: builtins.int
     MODELS_FIELD_NUMBER: builtins.int
     LEASE_MS_FIELD_NUMBER: builtins.int
+    LOCK_TOKEN_FIELD_NUMBER: builtins.int
     lease_ms: builtins.int
     """of all pins together: renewing one renews them; 0: no cut was asked for"""
+    lock_token: builtins.int
+    """the last fencing token; 0: locks were never used"""
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]:
         """with digests"""
@@ -3951,8 +4362,9 @@ class BackupResponse(google.protobuf.message.Message):
         tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
         models: collections.abc.Iterable[global___BackupModel] | None = ...,
         lease_ms: builtins.int = ...,
+        lock_token: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["lease_ms", b"lease_ms", "models", b"models", "tokens", b"tokens"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["lease_ms", b"lease_ms", "lock_token", b"lock_token", "models", b"models", "tokens", b"tokens"]) -> None: ...
 
 global___BackupResponse = BackupResponse
 
@@ -3986,8 +4398,11 @@ class RestoreRequest(google.protobuf.message.Message):
     TOKENS_FIELD_NUMBER: builtins.int
     CHECK_ONLY_FIELD_NUMBER: builtins.int
     HISTORY_FIELD_NUMBER: builtins.int
+    LOCK_TOKEN_FIELD_NUMBER: builtins.int
     check_only: builtins.bool
     """answer whether it would be done"""
+    lock_token: builtins.int
+    """later fencing tokens are higher"""
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]: ...
     @property
@@ -3998,9 +4413,10 @@ class RestoreRequest(google.protobuf.message.Message):
         tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
         check_only: builtins.bool = ...,
         history: global___RestoreHistory | None = ...,
+        lock_token: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["history", b"history"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["check_only", b"check_only", "history", b"history", "tokens", b"tokens"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["check_only", b"check_only", "history", b"history", "lock_token", b"lock_token", "tokens", b"tokens"]) -> None: ...
 
 global___RestoreRequest = RestoreRequest
 
@@ -4037,14 +4453,17 @@ class RestoreResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     BEHIND_FIELD_NUMBER: builtins.int
+    LOCK_TOKEN_FIELD_NUMBER: builtins.int
+    lock_token: builtins.int
     @property
     def behind(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
         self,
         *,
         behind: collections.abc.Iterable[builtins.int] | None = ...,
+        lock_token: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["behind", b"behind"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["behind", b"behind", "lock_token", b"lock_token"]) -> None: ...
 
 global___RestoreResponse = RestoreResponse
 
@@ -4955,6 +5374,10 @@ class CatalogueCommand(google.protobuf.message.Message):
     REVOKE_TOKEN_FIELD_NUMBER: builtins.int
     RESTORE_HISTORY_FIELD_NUMBER: builtins.int
     TAKE_CUT_FIELD_NUMBER: builtins.int
+    ACQUIRE_LOCK_FIELD_NUMBER: builtins.int
+    END_CLAIM_FIELD_NUMBER: builtins.int
+    RAISE_LOCK_TOKEN_FIELD_NUMBER: builtins.int
+    PASS_BARRIER_FIELD_NUMBER: builtins.int
     PLACEMENT_RULE_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
@@ -5019,6 +5442,14 @@ class CatalogueCommand(google.protobuf.message.Message):
     def restore_history(self) -> global___RestoreHistory: ...
     @property
     def take_cut(self) -> global___TakeCut: ...
+    @property
+    def acquire_lock(self) -> global___AcquireLock: ...
+    @property
+    def end_claim(self) -> global___EndClaim: ...
+    @property
+    def raise_lock_token(self) -> global___RaiseLockToken: ...
+    @property
+    def pass_barrier(self) -> global___PassBarrier: ...
     def __init__(
         self,
         *,
@@ -5054,11 +5485,15 @@ class CatalogueCommand(google.protobuf.message.Message):
         revoke_token: global___RevokeToken | None = ...,
         restore_history: global___RestoreHistory | None = ...,
         take_cut: global___TakeCut | None = ...,
+        acquire_lock: global___AcquireLock | None = ...,
+        end_claim: global___EndClaim | None = ...,
+        raise_lock_token: global___RaiseLockToken | None = ...,
+        pass_barrier: global___PassBarrier | None = ...,
         placement_rule: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut"] | None: ...
+    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier"] | None: ...
 
 global___CatalogueCommand = CatalogueCommand
 
@@ -5145,11 +5580,13 @@ class CatalogueHeader(google.protobuf.message.Message):
     NEXT_SESSION_FIELD_NUMBER: builtins.int
     NEXT_MOVE_FIELD_NUMBER: builtins.int
     DIRECTORY_FIELD_NUMBER: builtins.int
+    LAST_LOCK_TOKEN_FIELD_NUMBER: builtins.int
     format: builtins.int
     next_model: builtins.int
     next_session: builtins.int
     next_move: builtins.int
     directory: builtins.int
+    last_lock_token: builtins.int
     def __init__(
         self,
         *,
@@ -5158,8 +5595,9 @@ class CatalogueHeader(google.protobuf.message.Message):
         next_session: builtins.int = ...,
         next_move: builtins.int = ...,
         directory: builtins.int = ...,
+        last_lock_token: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["directory", b"directory", "format", b"format", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["directory", b"directory", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session"]) -> None: ...
 
 global___CatalogueHeader = CatalogueHeader
 
@@ -5453,6 +5891,8 @@ class CatalogueRecord(google.protobuf.message.Message):
     MEMBERS_FIELD_NUMBER: builtins.int
     LEAVING_FIELD_NUMBER: builtins.int
     TOKEN_FIELD_NUMBER: builtins.int
+    CLAIM_FIELD_NUMBER: builtins.int
+    BARRIER_FIELD_NUMBER: builtins.int
     @property
     def header(self) -> global___CatalogueHeader: ...
     @property
@@ -5475,6 +5915,14 @@ class CatalogueRecord(google.protobuf.message.Message):
     def leaving(self) -> global___LeavingRecord: ...
     @property
     def token(self) -> global___AccessToken: ...
+    @property
+    def claim(self) -> global___ClaimRecord:
+        """in the order of each queue"""
+
+    @property
+    def barrier(self) -> global___PassBarrier:
+        """least recently passed first"""
+
     def __init__(
         self,
         *,
@@ -5488,9 +5936,11 @@ class CatalogueRecord(google.protobuf.message.Message):
         members: global___GroupMembers | None = ...,
         leaving: global___LeavingRecord | None = ...,
         token: global___AccessToken | None = ...,
+        claim: global___ClaimRecord | None = ...,
+        barrier: global___PassBarrier | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "session", b"session", "token", b"token"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "session", b"session", "token", b"token"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["header", "node", "session", "model", "move", "leftover", "next_replica", "members", "leaving", "token"] | None: ...
+    def HasField(self, field_name: typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "session", b"session", "token", b"token"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "session", b"session", "token", b"token"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["header", "node", "session", "model", "move", "leftover", "next_replica", "members", "leaving", "token", "claim", "barrier"] | None: ...
 
 global___CatalogueRecord = CatalogueRecord

@@ -907,6 +907,206 @@ class Data(object):
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
 
+class LocksStub(object):
+    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Acquire = channel.unary_unary(
+                '/paramserver.v1.Locks/Acquire',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.AcquireLockRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.AcquireLockResponse.FromString,
+                )
+        self.Renew = channel.unary_unary(
+                '/paramserver.v1.Locks/Renew',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.RenewLockRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RenewLockResponse.FromString,
+                )
+        self.Release = channel.unary_unary(
+                '/paramserver.v1.Locks/Release',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReleaseLockRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReleaseLockResponse.FromString,
+                )
+        self.Arrive = channel.unary_unary(
+                '/paramserver.v1.Locks/Arrive',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ArriveRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ArriveResponse.FromString,
+                )
+        self.List = channel.unary_unary(
+                '/paramserver.v1.Locks/List',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ListLocksRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ListLocksResponse.FromString,
+                )
+
+
+class LocksServicer(object):
+    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """
+
+    def Acquire(self, request, context):
+        """joins the queue; Renew reports when the claim is first
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Renew(self, request, context):
+        """linearizable; waits up to `wait_ms` for the lock
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Release(self, request, context):
+        """idempotent
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Arrive(self, request, context):
+        """repeated until the barrier has passed
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def List(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_LocksServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Acquire': grpc.unary_unary_rpc_method_handler(
+                    servicer.Acquire,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.AcquireLockRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.AcquireLockResponse.SerializeToString,
+            ),
+            'Renew': grpc.unary_unary_rpc_method_handler(
+                    servicer.Renew,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RenewLockRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.RenewLockResponse.SerializeToString,
+            ),
+            'Release': grpc.unary_unary_rpc_method_handler(
+                    servicer.Release,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ReleaseLockRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ReleaseLockResponse.SerializeToString,
+            ),
+            'Arrive': grpc.unary_unary_rpc_method_handler(
+                    servicer.Arrive,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ArriveRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ArriveResponse.SerializeToString,
+            ),
+            'List': grpc.unary_unary_rpc_method_handler(
+                    servicer.List,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ListLocksRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ListLocksResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'paramserver.v1.Locks', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Locks(object):
+    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """
+
+    @staticmethod
+    def Acquire(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Locks/Acquire',
+            paramserver_dot_v1_dot_paramserver__pb2.AcquireLockRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.AcquireLockResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Renew(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Locks/Renew',
+            paramserver_dot_v1_dot_paramserver__pb2.RenewLockRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.RenewLockResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Release(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Locks/Release',
+            paramserver_dot_v1_dot_paramserver__pb2.ReleaseLockRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ReleaseLockResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Arrive(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Locks/Arrive',
+            paramserver_dot_v1_dot_paramserver__pb2.ArriveRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ArriveResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def List(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Locks/List',
+            paramserver_dot_v1_dot_paramserver__pb2.ListLocksRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ListLocksResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+
 class WatchStub(object):
     """Missing associated documentation comment in .proto file."""
 

@@ -517,6 +517,115 @@ class DataServicer(metaclass=abc.ABCMeta):
 
 def add_DataServicer_to_server(servicer: DataServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 
+class LocksStub:
+    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint."""
+
+    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
+    Acquire: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.AcquireLockRequest,
+        paramserver.v1.paramserver_pb2.AcquireLockResponse,
+    ]
+    """joins the queue; Renew reports when the claim is first"""
+
+    Renew: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.RenewLockRequest,
+        paramserver.v1.paramserver_pb2.RenewLockResponse,
+    ]
+    """linearizable; waits up to `wait_ms` for the lock"""
+
+    Release: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.ReleaseLockRequest,
+        paramserver.v1.paramserver_pb2.ReleaseLockResponse,
+    ]
+    """idempotent"""
+
+    Arrive: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.ArriveRequest,
+        paramserver.v1.paramserver_pb2.ArriveResponse,
+    ]
+    """repeated until the barrier has passed"""
+
+    List: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.ListLocksRequest,
+        paramserver.v1.paramserver_pb2.ListLocksResponse,
+    ]
+
+class LocksAsyncStub:
+    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint."""
+
+    Acquire: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.AcquireLockRequest,
+        paramserver.v1.paramserver_pb2.AcquireLockResponse,
+    ]
+    """joins the queue; Renew reports when the claim is first"""
+
+    Renew: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.RenewLockRequest,
+        paramserver.v1.paramserver_pb2.RenewLockResponse,
+    ]
+    """linearizable; waits up to `wait_ms` for the lock"""
+
+    Release: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.ReleaseLockRequest,
+        paramserver.v1.paramserver_pb2.ReleaseLockResponse,
+    ]
+    """idempotent"""
+
+    Arrive: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.ArriveRequest,
+        paramserver.v1.paramserver_pb2.ArriveResponse,
+    ]
+    """repeated until the barrier has passed"""
+
+    List: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.ListLocksRequest,
+        paramserver.v1.paramserver_pb2.ListLocksResponse,
+    ]
+
+class LocksServicer(metaclass=abc.ABCMeta):
+    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint."""
+
+    @abc.abstractmethod
+    def Acquire(
+        self,
+        request: paramserver.v1.paramserver_pb2.AcquireLockRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.AcquireLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.AcquireLockResponse]]:
+        """joins the queue; Renew reports when the claim is first"""
+
+    @abc.abstractmethod
+    def Renew(
+        self,
+        request: paramserver.v1.paramserver_pb2.RenewLockRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.RenewLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.RenewLockResponse]]:
+        """linearizable; waits up to `wait_ms` for the lock"""
+
+    @abc.abstractmethod
+    def Release(
+        self,
+        request: paramserver.v1.paramserver_pb2.ReleaseLockRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.ReleaseLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ReleaseLockResponse]]:
+        """idempotent"""
+
+    @abc.abstractmethod
+    def Arrive(
+        self,
+        request: paramserver.v1.paramserver_pb2.ArriveRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.ArriveResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ArriveResponse]]:
+        """repeated until the barrier has passed"""
+
+    @abc.abstractmethod
+    def List(
+        self,
+        request: paramserver.v1.paramserver_pb2.ListLocksRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.ListLocksResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ListLocksResponse]]: ...
+
+def add_LocksServicer_to_server(servicer: LocksServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+
 class WatchStub:
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
     Announcements: grpc.UnaryStreamMultiCallable[

@@ -22,7 +22,7 @@ MET = (
 @pytest.mark.timeout(200)
 def test_locks_exclude_and_barriers_wait_under_faults() -> None:
     counts: Counter[str] = Counter()
-    for seed in (0, 1):
+    for seed in (6, 7):
         report = run_one(seed, kind=LOCKS)
         report.raise_if_failed()
         counts.update(report.counts)

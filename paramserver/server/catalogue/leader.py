@@ -34,6 +34,8 @@ from paramserver.server.catalogue.commands import (
     ShardDeleted,
     TakeCut,
 )
+from paramserver.server.catalogue.locks.barriers import Barriers
+from paramserver.server.catalogue.locks.leases import LockLeases
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.changes import Changes
 from paramserver.server.catalogue.models.lifecycle import Lifecycle
@@ -157,6 +159,8 @@ class CatalogueLeader:
         self.lifecycle = Lifecycle(self, machine)
         """How models come and go."""
         self.rounds = Rounds(self)
+        self.lock_leases = LockLeases(self, lambda: machine.locks)
+        self.barriers = Barriers(self, lambda: machine.locks)
 
     # --- GroupListener
 
@@ -186,6 +190,8 @@ class CatalogueLeader:
         self._tell()
         self._leases.deposed()
         self.rounds.deposed()
+        self.lock_leases.deposed()
+        self.barriers.deposed()
         if leadership is not None:
             leadership.reconciler.end()
             if leadership.administration is not None:
@@ -209,6 +215,8 @@ class CatalogueLeader:
         if self._leadership is not None:
             self._leadership.reconciler.poke_all()
             self.rounds.poke()
+            self.lock_leases.waiting.wake()
+            self.barriers.waiting.wake()
             if self._leadership.administration is not None:
                 self._leadership.administration.mover.poke()
 
@@ -556,6 +564,8 @@ class CatalogueLeader:
                 if self._leadership is not None and self._leadership.administration is not None:
                     self._leadership.administration.mover.remind()
             await self.expire_due()
+            await self.lock_leases.expire_due()
+            self.barriers.drop_silent()
 
     async def expire_due(self) -> None:
         """Propose the end of every lease whose time is over now."""

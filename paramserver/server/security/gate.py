@@ -38,6 +38,7 @@ ALLOWED = {
         "Watch/Announcements",
         "Admin/Status",
         "Admin/Members",
+        "Locks/List",
     ),
     Role.WORKER: (
         "Catalogue/OpenSession",
@@ -59,6 +60,10 @@ ALLOWED = {
         "Data/Gather",
         "Data/PutState",
         "Data/GetState",
+        "Locks/Acquire",
+        "Locks/Renew",
+        "Locks/Release",
+        "Locks/Arrive",
     ),
     Role.ADMIN: ("Catalogue/DeleteModel", "Admin/Reshape", "Admin/Tokens", "Admin/Backup", "Admin/Restore"),
 }
