@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from paramserver.server.rows.index import Index
 from paramserver.server.rows.memory import reserved
+from paramserver.wire import kernels
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.tables.keys import (
     CHUNK_VALUES,
@@ -23,6 +24,7 @@ from paramserver.wire.tables.keys import (
     Hashes,
     Positions,
     as_items,
+    initial_parameters,
     initial_rows,
     mixed,
 )
@@ -41,8 +43,10 @@ def _multipliers(width: int) -> npt.NDArray[np.uint32]:
 
 def fingerprint_of(hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat) -> int:
     """The fingerprint of these rows."""
-    multipliers = _multipliers(values.shape[1]).astype(HASH)
-    sums = np.einsum("ij,j->i", values.view(np.uint32), multipliers, dtype=HASH)
+    multipliers = _multipliers(values.shape[1])
+    if kernels.native is not None:
+        return int(kernels.native.rows_fingerprint(multipliers, hashes, steps, values))
+    sums = np.einsum("ij,j->i", values.view(np.uint32), multipliers.astype(HASH), dtype=HASH)
     return int(mixed((sums + steps.view(HASH) * GOLDEN) ^ hashes).sum())
 
 
@@ -61,6 +65,8 @@ class RowArrays:
         self.fingerprint = 0
         self._free: Positions = reserved((capacity,), np.int32)
         self._free_count = 0
+        arrays = (self.values, self.steps, self.hashes, _multipliers(spec.width))
+        self._native = (*arrays, spec.dim, *initial_parameters(spec))
 
     def __len__(self) -> int:
         return self.used - self._free_count
@@ -73,16 +79,21 @@ class RowArrays:
         self.used += len(fresh)
         return np.concatenate([self._free[self._free_count : self._free_count + reused], fresh])
 
-    def insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64] | int, values: Flat | None) -> None:
+    def insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat | None) -> None:
         """Store new rows. Without `values` they get their initial weights. Missing optimizer state is zero."""
+        if kernels.native is not None:
+            columns = self.spec.dim if values is None else values.shape[1]
+            self._account(kernels.native.rows_insert(self._native, rows, hashes, steps, values, columns))
+            self.index.add(rows)
+            return
         if values is None:
             values = initial_rows(self.spec, hashes)
         if values.shape[1] < self.spec.width:
             values = np.concatenate([values, np.zeros((len(rows), self.spec.width - self.spec.dim), FLOAT)], axis=1)
         self.hashes[rows], self.steps[rows] = hashes, steps
-        as_items(self.values)[rows] = as_items(np.ascontiguousarray(values))
+        as_items(self.values)[rows] = as_items(values)
         self.index.add(rows)
-        self._account(fingerprint_of(hashes, self.steps.take(rows), values))
+        self._account(fingerprint_of(hashes, steps, values))
 
     def remove(self, rows: Positions) -> None:
         self._account(-fingerprint_of(self.hashes.take(rows), self.steps.take(rows), self.values.take(rows, axis=0)))
@@ -93,12 +104,18 @@ class RowArrays:
 
     def gather(self, rows: Positions, hashes: Hashes, out: Flat) -> None:
         """Write the weights of these rows to `out`, and the initial weights where the row is -1."""
+        if kernels.native is not None:
+            kernels.native.rows_gather(self._native, rows, hashes, out)
+            return
         missing = np.flatnonzero(rows < 0)
         as_items(out)[:] = as_items(self.values[:, : self.spec.dim])[np.maximum(rows, 0)]
         as_items(out)[missing] = as_items(initial_rows(self.spec, hashes[missing]))
 
     def update(self, rule: Rule, step: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat) -> None:
         """Update distinct rows, except where the row is -1. `before` receives what `gather` gave until now."""
+        if kernels.native is not None:
+            self._account(kernels.native.rows_update(self._native, rule, step, rows, hashes, gradients, before))
+            return
         self.gather(rows, hashes, before)
         if len(rows) and rows.min() < 0:
             stored = rows >= 0

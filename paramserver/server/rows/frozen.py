@@ -19,7 +19,7 @@ import numpy.typing as npt
 from paramserver.server.rows.arrays import RowArrays
 from paramserver.server.rows.memory import reserved
 from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.tables.keys import HASH, Hashes, Positions, as_items
+from paramserver.wire.tables.keys import HASH, Hashes, Positions, as_items, taken
 from paramserver.wire.tables.pages import STEP
 
 MEMORY_BYTES = 64 << 20
@@ -54,9 +54,9 @@ class FrozenRows:
         start, stop = self.kept, self.kept + len(rows)
         self._hashes[start:stop], self._steps[start:stop] = hashes, self._live.steps.take(rows)
         room = self._values[start:stop]
-        self._live.values.take(rows[: len(room)], axis=0, out=room, mode="clip")
+        taken(self._live.values, rows[: len(room)], room)
         if len(room) < len(rows):
-            self._append(self._live.values.take(rows[len(room) :], axis=0))
+            self._append(taken(self._live.values, rows[len(room) :]))
         self.kept = stop
         self._places[rows] = np.arange(start + 1, stop + 1, dtype=np.int32)
 
@@ -76,7 +76,7 @@ class FrozenRows:
 
     def values(self, rows: Positions) -> Flat:
         """The weights and optimizer state of these rows."""
-        values = self._live.values.take(rows, axis=0)
+        values = taken(self._live.values, rows)
         changed, places = self._changed(rows)
         near = places < len(self._values)
         as_items(values)[changed[near]] = as_items(self._values)[places[near]]

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.server.rows.memory import reserved
+from paramserver.wire import kernels
 from paramserver.wire.tables.keys import GOLDEN, HASH, Hashes, Positions
 
 
@@ -23,10 +24,17 @@ class Index:
 
     def find(self, hashes: Hashes) -> Positions:
         """The row of each hash, or -1."""
-        return self.cells.take(self._cells_of(hashes)) - np.int32(1)
+        if kernels.native is None:
+            return self.cells.take(self._cells_of(hashes)) - np.int32(1)
+        rows = np.empty(len(hashes), np.int32)
+        kernels.native.rows_find(self.cells, self.hashes, hashes, rows)
+        return rows
 
     def add(self, rows: Positions) -> None:
         """Insert rows whose hashes are distinct and not in the index."""
+        if kernels.native is not None:
+            kernels.native.rows_add(self.cells, self.hashes, rows)
+            return
         cells, entries = self._homes(self.hashes.take(rows)), rows + np.int32(1)
         while len(entries):
             free = self.cells.take(cells) == 0

@@ -25,7 +25,7 @@ from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.tables.batches import Batch
 from paramserver.wire.tables.keys import HASH, Hashes, Positions, buckets_of, check_hashes
 from paramserver.wire.tables.optimizers import rule_of
-from paramserver.wire.tables.pages import Page
+from paramserver.wire.tables.pages import STEP, Page
 from paramserver.wire.tables.spec import TableSpec
 
 __all__ = ["Counters", "RowStore", "StepGone", "View", "ViewLost"]
@@ -104,7 +104,7 @@ class RowStore:
             rows[admitted] = new = self.arrays.allocate(len(admitted))
             self._keep(rows)
             if len(new):
-                self._insert(new, hashes[admitted], self.step, None)
+                self._insert(new, hashes[admitted], np.full(len(new), self.step, STEP), None)
             start = 0
             for piece in pieces:
                 part = slice(start, start := start + len(piece))
@@ -145,7 +145,7 @@ class RowStore:
                 self._count(admitted=-len(old))
             rows = self.arrays.allocate(len(rows))
             self._keep(rows)
-            self._insert(rows, page.hashes, page.steps, page.values)
+            self._insert(rows, page.hashes, page.steps, np.ascontiguousarray(page.values))
             self.filter.blocks[first : first + len(page.blocks)] = page.blocks
             self.counters = replace(self.counters, updates=page.updates)
             self._expiry.forget()
@@ -177,7 +177,7 @@ class RowStore:
         self.previous = tuple(old for old in replaced if len(old.hashes))
         self.step += 1
 
-    def _insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64] | int, values: Flat | None) -> None:
+    def _insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat | None) -> None:
         self.arrays.insert(rows, hashes, steps, values)
         self._bucket_rows += self._by_bucket(hashes)
         self._count(rows=len(rows), admitted=len(rows))

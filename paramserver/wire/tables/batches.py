@@ -13,6 +13,7 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.wire import kernels
 from paramserver.wire.checksum import Buffer
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.norms import norm_of
@@ -91,13 +92,17 @@ def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> Batch:
     """Add the gradients of repeated keys in batch order. `gradients` has one row per key of the batch."""
     gradients = np.ascontiguousarray(gradients, FLOAT).reshape(len(keys.inverse), spec.dim)
     sums = np.full((len(keys.hashes), spec.dim), -0.0, FLOAT)  # -0.0 + x is x, even for x = -0.0
+    batch = Batch(keys.hashes, sums, _saturated(np.bincount(keys.inverse)) if spec.counted else None)
+    if kernels.native is not None:
+        kernels.native.rows_add_at(spec.dim, sums, keys.inverse, gradients)
+        return batch
     columns, size = np.arange(spec.dim), max(1, CHUNK_VALUES // spec.dim)
     with np.errstate(all="ignore"):
         for start in range(0, len(gradients), size):
             # `add.at` is several times faster on flat arrays.
             targets = keys.inverse[start : start + size, None].astype(np.intp) * spec.dim + columns
             np.add.at(sums.reshape(-1), targets.reshape(-1), gradients[start : start + size].reshape(-1))
-    return Batch(keys.hashes, sums, _saturated(np.bincount(keys.inverse)) if spec.counted else None)
+    return batch
 
 
 def merged(spec: TableSpec, by_rank: Sequence[Batch | None]) -> Batch:
@@ -108,6 +113,12 @@ def merged(spec: TableSpec, by_rank: Sequence[Batch | None]) -> Batch:
     left, right = merged(spec, by_rank[:half]), merged(spec, by_rank[half:])
     if not len(left) or not len(right):
         return left if len(left) else right
+    if kernels.native is not None:
+        size = len(left) + len(right)
+        counted = np.empty(size, np.uint8) if spec.counted else None
+        out = Batch(np.empty(size, HASH), np.empty((size, spec.dim), FLOAT), counted)
+        arrays = ((batch.hashes, batch.gradients, batch.counts) for batch in (left, right, out))
+        return out[: kernels.native.rows_merge(spec.dim, *arrays)]
     both = joined(spec, (left, right))
     order = both.hashes.argsort(kind="stable")
     hashes = both.hashes[order]

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.wire import kernels
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.tables.spec import TableSpec
 
@@ -83,6 +84,15 @@ def as_items(rows: npt.NDArray[Any]) -> npt.NDArray[np.void]:
     return rows.view(f"V{rows.shape[1] * rows.itemsize}")[:, 0]
 
 
+def taken(source: Flat, rows: Positions, out: Flat | None = None) -> Flat:
+    """`source[rows]` of a contiguous matrix."""
+    out = np.empty((len(rows), source.shape[1]), FLOAT) if out is None else out
+    if kernels.native is None:
+        return source.take(rows, axis=0, out=out, mode="clip")  # the default mode copies twice
+    kernels.native.rows_take(source.shape[1], source, rows, out)
+    return out
+
+
 def initial_parameters(spec: TableSpec) -> tuple[int, float]:
     """The salt of the hashes, and the value of one unit of a 24-bit random number."""
     salt = ((spec.seed or 0) * _FIRST + _SECOND) % HASHES_END
@@ -113,10 +123,17 @@ class Distinct:
 
     def expand(self, rows: Flat) -> Flat:
         """One row per key of the batch, from one row per distinct key."""
-        return rows.take(self.inverse, axis=0)
+        return taken(np.ascontiguousarray(rows, FLOAT), self.inverse)
 
 
 def distinct(keys: Keys) -> Distinct:
     """Remove the repeats from integer keys of any shape."""
-    hashes, inverse = np.unique(hashed(keys), return_inverse=True)
-    return Distinct(hashes, inverse.astype(np.int32))
+    if kernels.native is None:
+        hashes, positions = np.unique(hashed(keys), return_inverse=True)
+        return Distinct(hashes, positions.astype(np.int32))
+    flat = np.ascontiguousarray(keys, np.int64).reshape(-1)
+    found, inverse = np.empty_like(flat), np.empty(len(flat), np.int32)
+    hashes = hashed(found[: kernels.native.rows_distinct(flat, found, inverse)])
+    order, places = hashes.argsort(), np.empty(len(hashes), np.int32)
+    places[order] = np.arange(len(hashes), dtype=np.int32)
+    return Distinct(hashes.take(order), places.take(inverse))
