@@ -23,6 +23,8 @@ x-server: &server
 x-environment: &environment
   PARAMSERVER_MEMBERS: 1=server-1:7101,2=server-2:7101,3=server-3:7101
   PARAMSERVER_DATA_DIR: /data
+  # raft or paxos. It cannot change after the first start.
+  PARAMSERVER_PROTOCOL: ${PROTOCOL:-raft}
   PARAMSERVER_LISTEN: 0.0.0.0:7101
   PARAMSERVER_METRICS_LISTEN: 0.0.0.0:7191
   PARAMSERVER_TLS_CA: /certs/ca.crt

@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: efe22a0a895b649ad5282013b2b4508150fdd784895ac28b42132642819a1ada
+# chart: cea9eb6aa4eed90e251ee1daeef0f9fedf4d5c1ed9f3f7891d0f90e566f7e2fc
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.

@@ -23,6 +23,7 @@ one_thread()
 from paramserver.lab import processes  # noqa: E402
 from paramserver.lab.patience import Patience  # noqa: E402
 from paramserver.lab.processes import spawn  # noqa: E402
+from tests import protocols  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
@@ -42,6 +43,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite-scenarios", action="store_true", help="write what the scripts of tests/scenarios print into them"
     )
+    parser.addoption("--protocol", choices=("raft", "paxos"), help="run every test on this consensus protocol")
     parser.addoption("--no-forks", action="store_true", help="start each server and worker in a new interpreter")
 
 
@@ -49,6 +51,10 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: a long seed sweep, which make test-long runs and make test leaves out")
     heed_interrupts()
     gc.set_threshold(20_000)
+    patch = pytest.MonkeyPatch()
+    config.add_cleanup(patch.undo)
+    if protocol := config.getoption("--protocol"):
+        protocols.use(protocol, patch)
     name = config.getoption("--mutation")
     if name is None:
         return
@@ -57,8 +63,6 @@ def pytest_configure(config: pytest.Config) -> None:
     except KeyError as error:
         raise pytest.UsageError(error.args[0]) from None
     # Before test files are imported, so that a function they take with `from ... import` is the changed one.
-    patch = pytest.MonkeyPatch()
-    config.add_cleanup(patch.undo)
     mutation.install(patch)
 
 
@@ -68,6 +72,20 @@ def forked_children(request: pytest.FixtureRequest) -> Iterator[None]:
         if not request.config.getoption("--no-forks"):
             patch.setattr(processes, "spawn", forks.spawn)
         yield
+
+
+@pytest.fixture(params=["raft", "paxos"])
+def protocol(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Runs a test once on each consensus protocol."""
+    protocols.use(request.param, monkeypatch)
+    return request.param
+
+
+@pytest.fixture
+def scripted_protocol(protocol: str, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The same for a test that names terms."""
+    protocols.count_ballots_like_terms(monkeypatch)
+    return protocol
 
 
 @pytest.fixture

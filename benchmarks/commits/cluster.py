@@ -37,7 +37,7 @@ class LoadFailed(SystemExit):
 class Servers:
     """Nodes 1 to 3, each with `groups` groups."""
 
-    def __init__(self, folder: Path, *, groups: int = 1, nodes: int = 3) -> None:
+    def __init__(self, folder: Path, *, groups: int = 1, nodes: int = 3, protocol: str = "raft") -> None:
         self._ports = ReservedPorts(nodes)
         self.addresses = {node: f"{self._ports.host}:{port}" for node, port in enumerate(self._ports.numbers, start=1)}
         members = ",".join(f"{node}={address}" for node, address in self.addresses.items())
@@ -47,6 +47,7 @@ class Servers:
                 [
                     *(sys.executable, "-m", "benchmarks.commits.server", "--node", str(node)),
                     *("--members", members, "--data", str(folder / f"node-{node}"), "--groups", str(groups)),
+                    *("--protocol", protocol),
                 ],
                 folder / f"server-{node}.log",
                 environment={"PYTHONPATH": str(ROOT)},

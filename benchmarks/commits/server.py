@@ -217,6 +217,7 @@ async def serve(config: NodeConfig, groups: int) -> None:
     lock = DirectoryLock(folder)
     text = ",".join(f"{node}={address}" for node, address in sorted(config.members.items()))
     identity = load_or_create(filesystem, folder, hashlib.sha256(text.encode()).digest()[:16], config.node)
+    identity.use_protocol(config.protocol)
     wal, recovery = Wal.open(filesystem, f"{folder}/wal", identity.identity(), config.wal_options())
     post = loop.call_soon_threadsafe
     writer = ThreadLogWriter(wal, post, flush_bytes_max=config.wal_options().flush_bytes_max)
@@ -292,6 +293,7 @@ def main() -> None:
     parser.add_argument("--members", type=members_of, required=True)
     parser.add_argument("--data", required=True)
     parser.add_argument("--groups", type=int, default=1)
+    parser.add_argument("--protocol", default="raft")
     options = parser.parse_args()
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     keep_memory()
@@ -299,7 +301,9 @@ def main() -> None:
     # As `paramserver server` takes them. Tests set them, because they share cores and disk with others.
     told = {name: os.environ.get(f"PARAMSERVER_{name.upper()}") for name in ("segment_bytes", "election_timeout_ms")}
     settings = {name: int(value) for name, value in told.items() if value}
-    config = NodeConfig(node=options.node, members=options.members, data_dir=options.data, **settings)
+    config = NodeConfig(
+        node=options.node, members=options.members, data_dir=options.data, protocol=options.protocol, **settings
+    )
     problems = config.validate()
     if problems:
         raise SystemExit("; ".join(problems))

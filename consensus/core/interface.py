@@ -6,7 +6,8 @@ buffers that are passed on by reference and never copied. Must not know: tensors
 The contract between core and host (docs/internals/architecture.md):
 
 * the host feeds inputs: `step(message)`, `tick(elapsed_ms)`, `propose(payload, crc)`, `connection(replica, closed)`;
-* further inputs are `propose_membership(change)`, `read(token)`, `transfer(to)`, `storage(stalled)` and `wake()`;
+* further inputs are `propose_membership(change)`, `read(token)`, `transfer(to)`, `storage(stalled)`,
+  `distrust(distrusted)` and `wake()`;
 * after any input it calls `ready()` until that returns None; each `Ready` says what to persist, what to send now, what
   to apply, which reads may be answered;
 * a `Ready` that has something to persist carries a `persist_number` > 0; once hard state and entries of that batch are
@@ -168,6 +169,38 @@ class AppendRequest(Message):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Prepare(Message):
+    """Paxos phase 1a: a proposer asks for a promise in its ballot, `term`. It repeats the request until it leads, which
+    keeps the acceptors from campaigning. `transfer` is as in `VoteRequest`."""
+
+    transfer: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Promise(Message):
+    """Paxos phase 1b. If `granted`, the acceptor accepts nothing in a lower ballot any more, and its log ends at
+    (`last_term`, `last_index`). `sending_snapshot`: it is sending its snapshot in response to a `Fetch`."""
+
+    granted: bool
+    last_index: int = 0
+    last_term: int = 0
+    sending_snapshot: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fetch(Message):
+    """A Paxos proposer asks an acceptor that promised for the entries after (`previous_term`, `previous_index`)."""
+
+    previous_index: int
+    previous_term: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Suffix(AppendRequest):
+    """The response to a `Fetch`. Hosts send it like any append request, but its sender does not lead."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AppendResponse(Message):
     """Success: up to `match_index` the sender's log is durable and equal to the leader's (bug: ack_before_flush).
     Rejection: (`conflict_index`, `conflict_term`) tell the leader where to try next (Raft section 5.3, fast
@@ -266,6 +299,9 @@ class SnapshotOffer(Message):
 AnyMessage: TypeAlias = (
     VoteRequest
     | VoteResponse
+    | Prepare
+    | Promise
+    | Fetch
     | AppendRequest
     | AppendResponse
     | Heartbeat
@@ -373,7 +409,7 @@ class Status:
 
 
 class Core(Protocol):
-    """One replica of one group as a pure state machine. `paramserver.consensus.core.raft.RaftCore` is one."""
+    """One replica of one group as a pure state machine. `RaftCore` and `PaxosCore` implement it."""
 
     def step(self, message: AnyMessage) -> None:
         """Handle a message from a peer. Malformed or foreign ones are counted and dropped, and never raise."""
@@ -410,6 +446,10 @@ class Core(Protocol):
     def storage(self, *, stalled: bool) -> None:
         """The host's disk has stalled, or makes progress again. A leader with a stalled disk hands over or steps down,
         and other replicas with one do not campaign (bug: stalled_leader_stays)."""
+
+    def distrust(self, *, distrusted: bool) -> None:
+        """The state machine's state is wrong, or was rebuilt (D1 compared-digests). The replica avoids leadership as
+        with a stalled disk, but its log remains available to the next leader (X4 sound-log-is-usable)."""
 
     def wake(self) -> None:
         """Something happened for which a sleeping group must wake."""

@@ -69,7 +69,7 @@ def _is_whole(request: AppendRequest) -> bool:
 
 
 def _with(request: AppendRequest, entries: tuple[Entry, ...]) -> AppendRequest:
-    return AppendRequest(
+    return type(request)(
         sender=request.sender,
         to=request.to,
         term=request.term,

@@ -483,6 +483,8 @@ class GroupHandle:
             self._leads_term = status.term
         leader = (self.replica if leads else status.leader, status.term)
         if leader != self._leader:
+            if status.term != self._leader[1] and self._snapshots is not None:
+                self._snapshots.sender.stop()  # A Paxos acceptor sends a snapshot only in the ballot that it promised.
             self._leader = leader
             self._listener.leader_changed(*leader)
         self._members.follow(status)
@@ -542,10 +544,10 @@ class GroupHandle:
     # --- applying ---------------------------------------------------------------------------------------------------
 
     def _tell_fit(self) -> None:
-        """Tell the core whether this replica is fit to lead. With a wrong state it hands over and does not campaign, as
-        with a stalled disk."""
+        """Tell the core whether this replica is fit to lead."""
         if self._core is not None:
-            self._core.storage(stalled=self._disk_stalled or bool(self.distrusted))
+            self._core.storage(stalled=self._disk_stalled)
+            self._core.distrust(distrusted=bool(self.distrusted))
             self._mark()
 
     def _apply(self, entries: tuple[Entry, ...] = ()) -> None:

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from paramserver.consensus.core.configuration import members_of, next_replica_of, problem_of
 from paramserver.consensus.core.interface import Configuration, Core, GroupId, HardState, NodeId, Randomness, ReplicaId
-from paramserver.consensus.core.raft import RaftCore
+from paramserver.consensus.core.protocols import CORES
 from paramserver.consensus.runtime.disk import WatchedWriter, owner_unknown, problem_of_disk
 from paramserver.consensus.runtime.event_scope import EventScope
 from paramserver.consensus.runtime.group import GroupHandle
@@ -342,7 +342,7 @@ class NodeRuntime:
     def _make_core(
         self, group: GroupId, replica: ReplicaId, configuration: Configuration, recovered: RecoveredGroup | None
     ) -> Core:
-        return RaftCore(
+        return CORES[self._options.protocol](
             group=group,
             replica=replica,
             configuration=configuration,

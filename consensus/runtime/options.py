@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.protocols import CORES, RAFT
 from paramserver.consensus.core.replica.config import RaftConfig
 
 MIB = 1 << 20
@@ -25,6 +26,8 @@ def default_raft() -> RaftConfig:
 class RuntimeOptions:
     """Bytes are payload bytes; times are in milliseconds."""
 
+    protocol: str = RAFT
+    """The consensus protocol of every group, a key of `CORES`."""
     raft: RaftConfig = field(default_factory=default_raft)
     """Times and limits of every group's core."""
     asleep_heartbeat_ms: int = 100
@@ -142,11 +145,15 @@ class RuntimeOptions:
     def validate(self) -> list[str]:
         """All problems at once, one line each."""
         problems = self.raft.validate()
+        if self.protocol not in CORES:
+            problems.append(f"protocol is {self.protocol!r}; expected {' or '.join(map(repr, CORES))}")
         for name in self.__slots__:
             value = getattr(self, name)
             may_be_none = name.startswith("keep_") or name.endswith(("_bytes_per_s", "_yield_ms"))
             least = 0 if may_be_none or name in ("drain_ms", "prefer_after_ms") else 1
-            if name != "raft" and (not isinstance(value, int) or isinstance(value, bool) or value < least):
+            if name not in ("protocol", "raft") and (
+                not isinstance(value, int) or isinstance(value, bool) or value < least
+            ):
                 problems.append(f"{name} must be a whole number of at least {least}, not {value!r}")
         if problems:
             return problems

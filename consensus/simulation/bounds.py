@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from paramserver.consensus.core.raft import RaftCore
+from paramserver.consensus.core.replica.core import ReplicaCore
 from paramserver.consensus.runtime.group import GroupHandle
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.simulation.errors import Violated
@@ -27,7 +27,7 @@ def check_bounds(nodes: Iterable[SimulatedNode], options: RuntimeOptions) -> Non
 
 def problem_of(handle: GroupHandle, options: RuntimeOptions) -> str:
     core = handle.core
-    if not isinstance(core, RaftCore):
+    if not isinstance(core, ReplicaCore):
         return ""
     held, bound = core.held_messages, options.raft.held_messages_max
     if held > bound:

@@ -15,6 +15,8 @@ from paramserver.consensus.core.interface import (
     AppendResponse,
     GroupId,
     HeartbeatResponse,
+    Prepare,
+    Promise,
     ReplicaId,
     VoteRequest,
     VoteResponse,
@@ -52,9 +54,9 @@ class Claims:
             if message.term < said.term:
                 continue  # About an earlier term; what was said then is checked already.
             said.term = message.term
-            if isinstance(message, VoteRequest):
+            if isinstance(message, VoteRequest | Prepare):
                 self._voted(who, said, message.term, message.sender)
-            elif isinstance(message, VoteResponse) and message.granted:
+            elif isinstance(message, VoteResponse | Promise) and message.granted:
                 self._voted(who, said, message.term, message.to)
             elif isinstance(message, AppendResponse | HeartbeatResponse) and message.match_index:
                 said.acknowledged = max(said.acknowledged, (message.term, message.match_index))

@@ -17,12 +17,12 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import field
-from typing import Protocol
+from typing import Any, Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId, Role
-from paramserver.consensus.core.raft import RaftCore
 from paramserver.consensus.core.replica.config import RaftConfig
+from paramserver.consensus.core.replica.core import ReplicaCore
 from paramserver.consensus.runtime.group import GroupHandle
 from paramserver.consensus.runtime.interface import GroupListener, StateMachine
 from paramserver.consensus.runtime.options import RuntimeOptions
@@ -235,7 +235,7 @@ class Cluster:
     def after_event(self, node: SimulatedNode) -> None:
         for group, handle in node.handles.items():
             core = handle.core
-            if isinstance(core, RaftCore):
+            if isinstance(core, ReplicaCore):
                 self._monitor.check(group, core)
             if handle.problem and (group, handle.replica) not in self.roster.impaired and not was_removed(handle):
                 raise Violated(f"node {node.node}: group {group} does not run: {handle.problem}")
@@ -253,12 +253,12 @@ class Cluster:
         self.roster.configured(group, index, term, configuration, committed)
         self._fault_injector.configured(group, configuration)
 
-    def _peer(self, group: GroupId, replica: ReplicaId) -> RaftCore | None:
+    def _peer(self, group: GroupId, replica: ReplicaId) -> ReplicaCore[Any] | None:
         """The core of a replica that runs."""
         host = self.nodes.get(self.roster.node_of(group, replica))
         handle = host.handles.get(group) if host is not None else None
         core = handle.core if handle is not None and handle.replica == replica else None
-        return core if isinstance(core, RaftCore) else None
+        return core if isinstance(core, ReplicaCore) else None
 
     def _durable(self, group: GroupId, replica: ReplicaId) -> DurableLog | None:
         """The durable log of a replica, whether it runs or not; None while it counts for nothing."""

@@ -18,12 +18,15 @@ from typing import Any, Concatenate, ParamSpec
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.core.protocols import RAFT
 from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed, UnknownFormat
 from paramserver.consensus.storage.interface import FileSystem, Identity
 from paramserver.consensus.storage.patience import patient
 from paramserver.consensus.storage.small_files import read_small, replace_small
 
 FORMAT_VERSION = 1
+PROTOCOL_FORMAT_VERSION = 2
+"""Adds `protocol`. It is not written for Raft, so that earlier releases open exactly the directories they can run."""
 UUID_BYTES = 16
 FILE_BYTES_MAX = 1 << 20
 _FILE = "identity"
@@ -68,12 +71,14 @@ class NodeIdentity:
         joined: bool = False,
         lives: dict[NodeId, tuple[int, bytes]] | None = None,
         listed: Listed | None = None,
+        protocol: str = RAFT,
     ) -> None:
         self._filesystem = filesystem
         self._directory = directory
         self.cluster = cluster
         self.node = node
         self.uuid = uuid
+        self.protocol = protocol
         self._peers = dict(peers)
         self._activated = activated
         self._joined = joined
@@ -184,6 +189,20 @@ class NodeIdentity:
             self._joined = True
             self._save()
 
+    @_alone
+    def use_protocol(self, protocol: str) -> None:
+        """Raises `IdentityMismatch` if the directory may have taken part under another one (X5 one-protocol)."""
+        if protocol == self.protocol:
+            return
+        if self._activated or (self._joined and self._peers):
+            raise IdentityMismatch(
+                f"data directory {self._directory!r} belongs to a cluster that runs {self.protocol}, not {protocol}; "
+                f"start this node with --protocol {self.protocol}; to change the protocol, restore a backup into a new "
+                "cluster"
+            )
+        self.protocol = protocol
+        self._save()
+
     def _save(self) -> None:
         content = {
             "format": FORMAT_VERSION,
@@ -197,6 +216,8 @@ class NodeIdentity:
             "terms": self._listed.terms,
             "addresses": {str(node): address for node, address in sorted(self._listed.addresses.items())},
         }
+        if self.protocol != RAFT:
+            content |= {"format": PROTOCOL_FORMAT_VERSION, "protocol": self.protocol}
         line = json.dumps(content, sort_keys=True).encode() + b"\n"
         try:
             replace_small(self._filesystem, self._directory, _FILE, [line, f"{crc32c(line):08x}\n".encode()])
@@ -271,6 +292,7 @@ def _loaded(
         uuid=bytes.fromhex(content["uuid"]),
         peers={int(peer): bytes.fromhex(uuid) for peer, uuid in content["peers"].items()},
         activated=bool(content["activated"]),
+        protocol=content.get("protocol", RAFT),
         joined=bool(content.get("joined", False)),
         lives={
             int(peer): (int(number), bytes.fromhex(life)) for peer, (number, life) in content.get("lives", {}).items()
@@ -287,6 +309,7 @@ def _parse(path: str, raw: bytes) -> dict[str, Any]:
     if crc != f"{checksum:08x}\n".encode():
         raise IdentityMismatch(f"{path} is damaged: {RESTORE}; a new one would let this folder vote twice")
     content: dict[str, Any] = json.loads(line)
-    if content.get("format") != FORMAT_VERSION:
-        raise UnknownFormat(f"{path} has format {content.get('format')}; this build knows {FORMAT_VERSION}")
+    if content.get("format") not in (FORMAT_VERSION, PROTOCOL_FORMAT_VERSION):
+        known = f"{FORMAT_VERSION} and {PROTOCOL_FORMAT_VERSION}"
+        raise UnknownFormat(f"{path} has format {content.get('format')}; this build knows {known}")
     return content

@@ -16,18 +16,23 @@ from paramserver.consensus.core.interface import (
     CampaignNow,
     Entry,
     EntryKind,
+    Fetch,
     Heartbeat,
     HeartbeatResponse,
     Payload,
+    Prepare,
+    Promise,
     ReadRequest,
     ReadResponse,
     RejoinRequest,
     RejoinResponse,
     Removed,
     SnapshotMeta,
+    Suffix,
     VoteRequest,
     VoteResponse,
 )
+from paramserver.consensus.transport import paxos_messages
 from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.interface import (
     NOTE_BYTES_MAX,
@@ -69,7 +74,7 @@ def encode_envelope(out: pb.Envelope, envelope: Envelope, payloads: list[Payload
         out.note = _note(envelope.note)
     match message:
         case AppendRequest():
-            _encode_append(out.append_request, message, payloads)
+            _encode_append(out.suffix if isinstance(message, Suffix) else out.append_request, message, payloads)
         case AppendResponse():
             out.append_response.CopyFrom(
                 pb.AppendResponse(
@@ -129,6 +134,8 @@ def _encode_rare(out: pb.Envelope, message: TransportMessage) -> None:
             )
         case VoteResponse():
             out.vote_response.CopyFrom(pb.VoteResponse(pre=message.pre, granted=message.granted))
+        case Prepare() | Promise() | Fetch():
+            paxos_messages.encode(out, message)
         case CampaignNow():
             out.campaign_now.CopyFrom(pb.CampaignNow(last_index=message.last_index))
         case ReadRequest():
@@ -272,9 +279,9 @@ def _decode_body(envelope: pb.Envelope, incarnation: int, cursor: Cursor) -> Tra
     # The core checks terms, and the indexes of Raft messages, and counts what it drops.
     sender, to, term = envelope.from_replica, envelope.to_replica, envelope.term
     match envelope.WhichOneof("body"):
-        case "append_request":
-            request = envelope.append_request
-            return AppendRequest(
+        case "append_request" | "suffix" as body:
+            kind, request = (Suffix, envelope.suffix) if body == "suffix" else (AppendRequest, envelope.append_request)
+            return kind(
                 sender=sender,
                 to=to,
                 term=term,
@@ -356,6 +363,8 @@ def _decode_rare(body: str | None, envelope: pb.Envelope, incarnation: int) -> T
             return VoteResponse(
                 sender=sender, to=to, term=term, incarnation=incarnation, pre=voted.pre, granted=voted.granted
             )
+        case "prepare" | "promise" | "fetch":
+            return paxos_messages.decode(envelope, incarnation)
         case "campaign_now":
             last_index = number("last_index", envelope.campaign_now.last_index)
             return CampaignNow(sender=sender, to=to, term=term, incarnation=incarnation, last_index=last_index)

@@ -54,7 +54,7 @@ class IntroduceRequest(google.protobuf.message.Message):
     """durable start counter"""
     to_node: builtins.int
     protocol: builtins.int
-    """2"""
+    """2 in a Raft cluster, 3 in a Paxos cluster"""
     activated: builtins.bool
     """the sender has been confirmed by every member before"""
     life: builtins.bytes
@@ -202,6 +202,10 @@ class Envelope(google.protobuf.message.Message):
     NODE_HEARTBEAT_ANSWER_FIELD_NUMBER: builtins.int
     SNAPSHOT_REQUEST_FIELD_NUMBER: builtins.int
     REPORT_FIELD_NUMBER: builtins.int
+    PREPARE_FIELD_NUMBER: builtins.int
+    PROMISE_FIELD_NUMBER: builtins.int
+    FETCH_FIELD_NUMBER: builtins.int
+    SUFFIX_FIELD_NUMBER: builtins.int
     group: builtins.int
     from_replica: builtins.int
     to_replica: builtins.int
@@ -246,6 +250,18 @@ class Envelope(google.protobuf.message.Message):
     def snapshot_request(self) -> global___SnapshotRequest: ...
     @property
     def report(self) -> global___Report: ...
+    @property
+    def prepare(self) -> global___Prepare:
+        """Only between nodes of a Paxos cluster."""
+
+    @property
+    def promise(self) -> global___Promise: ...
+    @property
+    def fetch(self) -> global___Fetch: ...
+    @property
+    def suffix(self) -> global___AppendRequest:
+        """the response to Fetch; its sender does not lead"""
+
     def __init__(
         self,
         *,
@@ -272,10 +288,14 @@ class Envelope(google.protobuf.message.Message):
         node_heartbeat_answer: global___NodeHeartbeatAnswer | None = ...,
         snapshot_request: global___SnapshotRequest | None = ...,
         report: global___Report | None = ...,
+        prepare: global___Prepare | None = ...,
+        promise: global___Promise | None = ...,
+        fetch: global___Fetch | None = ...,
+        suffix: global___AppendRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "from_replica", b"from_replica", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "note", b"note", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "term", b"term", "to_replica", b"to_replica", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["body", b"body"]) -> typing.Literal["vote_request", "vote_response", "append_request", "append_response", "heartbeat", "heartbeat_response", "snapshot_chunk", "snapshot_answer", "campaign_now", "read_request", "read_response", "removed", "rejoin_request", "rejoin_response", "node_heartbeat", "node_heartbeat_answer", "snapshot_request", "report"] | None: ...
+    def HasField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "from_replica", b"from_replica", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "note", b"note", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "term", b"term", "to_replica", b"to_replica", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["body", b"body"]) -> typing.Literal["vote_request", "vote_response", "append_request", "append_response", "heartbeat", "heartbeat_response", "snapshot_chunk", "snapshot_answer", "campaign_now", "read_request", "read_response", "removed", "rejoin_request", "rejoin_response", "node_heartbeat", "node_heartbeat_answer", "snapshot_request", "report", "prepare", "promise", "fetch", "suffix"] | None: ...
 
 global___Envelope = Envelope
 
@@ -321,6 +341,64 @@ class VoteResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["granted", b"granted", "pre", b"pre"]) -> None: ...
 
 global___VoteResponse = VoteResponse
+
+@typing.final
+class Prepare(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSFER_FIELD_NUMBER: builtins.int
+    transfer: builtins.bool
+    """as in VoteRequest"""
+    def __init__(
+        self,
+        *,
+        transfer: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["transfer", b"transfer"]) -> None: ...
+
+global___Prepare = Prepare
+
+@typing.final
+class Promise(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GRANTED_FIELD_NUMBER: builtins.int
+    LAST_INDEX_FIELD_NUMBER: builtins.int
+    LAST_TERM_FIELD_NUMBER: builtins.int
+    SENDING_SNAPSHOT_FIELD_NUMBER: builtins.int
+    granted: builtins.bool
+    last_index: builtins.int
+    last_term: builtins.int
+    sending_snapshot: builtins.bool
+    def __init__(
+        self,
+        *,
+        granted: builtins.bool = ...,
+        last_index: builtins.int = ...,
+        last_term: builtins.int = ...,
+        sending_snapshot: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["granted", b"granted", "last_index", b"last_index", "last_term", b"last_term", "sending_snapshot", b"sending_snapshot"]) -> None: ...
+
+global___Promise = Promise
+
+@typing.final
+class Fetch(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PREVIOUS_INDEX_FIELD_NUMBER: builtins.int
+    PREVIOUS_TERM_FIELD_NUMBER: builtins.int
+    previous_index: builtins.int
+    previous_term: builtins.int
+    def __init__(
+        self,
+        *,
+        previous_index: builtins.int = ...,
+        previous_term: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["previous_index", b"previous_index", "previous_term", b"previous_term"]) -> None: ...
+
+global___Fetch = Fetch
 
 @typing.final
 class EntryHeader(google.protobuf.message.Message):

@@ -60,6 +60,30 @@ def _stopped(answers: Sequence[Answer], group: int) -> Stopped | None:
     return None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unrecoverable:
+    """Among the nodes that responded, only the wrong state on node `diverged` covers some committed entries."""
+
+    group: int
+    diverged: int
+    silent: tuple[int, ...]
+
+
+def unrecoverable(answers: Sequence[Answer]) -> tuple[Unrecoverable, ...]:
+    """Groups that wait for a silent node although a majority can vote (X4 sound-log-is-usable)."""
+    nodes = reached(answers)
+    asked = {node.node for node in nodes}
+    found: dict[int, Unrecoverable] = {}
+    for node in nodes:
+        for wrong in (state for state in node.groups if state.distrusted):
+            states = [state for other in nodes if (state := other.group(wrong.group)) is not None]
+            held = max((state.last_index for state in states if not state.distrusted), default=None)
+            silent = tuple(sorted(one.node for one in wrong.members if one.node not in asked))
+            if silent and held is not None and held + 1 < wrong.first_index:
+                found[wrong.group] = Unrecoverable(group=wrong.group, diverged=node.node, silent=silent)
+    return tuple(found[group] for group in sorted(found))
+
+
 def _runs(member: MemberSnapshot, states: dict[int, GroupSnapshot]) -> bool:
     state = states.get(member.node)
     return state is not None and state.replica == member.replica and not state.problem and not state.removed

@@ -16,6 +16,7 @@ from paramserver.cli import codes, flags, paths
 from paramserver.cli.changes import Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
+from paramserver.cli.protocol import PROTOCOL, server_flags
 from paramserver.cli.text import escape
 from paramserver.logs import now
 
@@ -103,6 +104,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
         minutes=minutes,
         folder=out,
         keep=values["keep"],
+        server_flags=server_flags(values),
     )
     try:
         result = run_chaos(options, tell)
@@ -135,7 +137,7 @@ def _close(result: ChaosResult) -> None:
 
 def _replay(values: flags.Values, mode: str) -> str:
     words = ["paramserver", "chaos", mode]
-    for name in ("suite", "plan", "kinds", "repetitions", "minutes"):
+    for name in ("suite", "plan", "kinds", "repetitions", "minutes", "protocol"):
         if name in values.given:
             words += [f"--{name}", str(values[name])]
     return shlex.join([*words, "--seed", str(values["seed"])])
@@ -153,7 +155,7 @@ RUN = Verb(
     (
         Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes) or full (more than 500 faults)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, OUT, KEEP, JSON,
+        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, OUT, KEEP, JSON,
     ),
     "chaos run",
     _run,
@@ -167,7 +169,7 @@ SOAK = Verb(
     (
         Flag("--minutes", "duration of the run", flags.number(0.1, 100_000), 30.0, "N"),
         Flag("--suite", "a built-in plan", flags.choice(*SUITE_NAMES), "soak", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, OUT, KEEP, JSON,
+        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, OUT, KEEP, JSON,
     ),
     "chaos soak",
     _soak,

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from paramserver.cli import codes, flags, paths
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
+from paramserver.cli.protocol import PROTOCOL, server_flags
 from paramserver.cli.show import Facts, Screen, box, screen
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ FLAGS = (
          flags.choice(*flags.CODECS), "fp32", "NAME"),
     Flag("--transport", "auto sends tensors over separate data connections; grpc always uses gRPC [auto]",
          flags.choice("auto", "grpc"), metavar="NAME"),
+    PROTOCOL,
     Flag("--accuracy-min", "minimum held-out accuracy", flags.number(0, 1), 0.95, "FRACTION"),
     Flag("--timeout", "time limit for each of the two runs", flags.number(1, 3600), 300.0, "SECONDS"),
     Flag("--folder", "keep logs, records and server data in this new or empty directory", flags.path, None, "DIR"),
@@ -99,6 +101,7 @@ def options_of(values: flags.Values, problems: list[str]) -> DemoOptions:
         folder=folder,
         model=values["model"],
         codec=values["codec"] or "fp32",
+        server_flags=server_flags(values),
         worker_flags=(f"--transport={values['transport']}",) if values["transport"] else (),
     )
     problems += options.validate()
@@ -127,6 +130,7 @@ def _run_rounds(values: flags.Values, problems: list[str]) -> int:
         accuracy_min=values["accuracy_min"],
         timeout_s=values["timeout"],
         folder=_folder(values, problems),
+        server_flags=server_flags(values),
     )
     flags.raise_problems(problems, "demo")
     if options.folder is not None:

@@ -137,9 +137,15 @@ def lines(group: int, holding: list[tuple[NodeSnapshot, GroupSnapshot]]) -> list
 
 def stops(answers: Sequence[Answer], group: int | None = None) -> list[str]:
     """A line for each group that has stopped, or for that one, with the arithmetic and what to do."""
-    from paramserver.admin.stopped_groups import stopped
+    from paramserver.admin.stopped_groups import stopped, unrecoverable
 
-    return [f"! {_stop(one)}" for one in stopped(answers) if group in (None, one.group)]
+    return [f"! {_stop(one)}" for one in stopped(answers) if group in (None, one.group)] + [
+        f"! group {one.group} has stopped: its replica on node {one.diverged} has diverged, and the other responding "
+        f"replicas lack entries that it has already compacted. Start node {' or '.join(map(str, one.silent))}; if "
+        "that data is lost, restore a backup (docs/operate/backup.md)"
+        for one in unrecoverable(answers)
+        if group in (None, one.group)
+    ]
 
 
 def _stop(one: Stopped) -> str:

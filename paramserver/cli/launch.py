@@ -17,6 +17,7 @@ from pathlib import Path
 from paramserver.cli import flags, paths
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.flags import Flag
+from paramserver.cli.protocol import PROTOCOL, server_flags
 from paramserver.cli.text import escape
 from paramserver.logs import now
 
@@ -48,6 +49,7 @@ FLAGS = (
     flags.SERVERS,
     Flag("--local-servers", "instead of --servers: run three servers on loopback for this job, with their data in "
          "DIR; reuse DIR to resume", flags.path, metavar="DIR"),
+    PROTOCOL._replace(help="consensus protocol of --local-servers, raft or paxos; permanent for DIR"),
     Flag("--max-restarts", "maximum number of worker restarts in the entire job",
          flags.integer(0, 1_000_000), 3, "N"),
     Flag("--session-dir", "directory for the workers' session files; reuse it so that the next job gets its ranks "
@@ -79,6 +81,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
             for flag in REMOTE_FLAGS
             if flag.key in values.given
         ]
+    elif server_flags(values):
+        problems.append("--protocol needs --local-servers: an existing cluster keeps the protocol it was created with")
     flags.raise_problems(problems, "launch")
 
     from paramserver.cli import launch_gpus
@@ -88,7 +92,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     with ExitStack() as stack:
         servers, sessions = None, values["session_dir"]
         if local:
-            servers = LocalServers(folder(local, "--local-servers"), stack, say)
+            servers = LocalServers(folder(local, "--local-servers"), stack, say, server_flags(values))
             sessions = sessions or os.path.join(local, "sessions")
             os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)  # it belongs to another cluster
         sessions = sessions or stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-job-"))

@@ -15,7 +15,7 @@ import secrets
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -56,9 +56,12 @@ class LocalServers:
         UsageProblems: The directory holds other files, or another launcher runs its cluster.
     """
 
-    def __init__(self, directory: Path, stack: ExitStack, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, directory: Path, stack: ExitStack, say: Callable[[str], None], flags: Sequence[str] = ()
+    ) -> None:
         self._directory = directory.absolute()
         self._say = say
+        self._flags = flags
         self._lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, self._lock)
         try:
@@ -121,7 +124,7 @@ class LocalServers:
         command = [sys.executable, *(() if in_checkout else ("-P",)), "-m", "paramserver", "server"]
         members = ",".join(f"{one}={address}" for one, address in self._addresses.items())
         command += ["--node", str(node), "--members", members, "--token", self._state.token]
-        command += ["--data-dir", str(self._directory / f"node-{node}")]
+        command += ["--data-dir", str(self._directory / f"node-{node}"), *self._flags]
         unset = {f"PARAMSERVER_{name}": "" for name in _NOT_INHERITED}
         return Child(f"server {node}", command, self._directory / f"server-{node}.log", environment=unset)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from paramserver.cli import blas, codes, flags, paths, settings
 from paramserver.cli.flags import Flag, Told
+from paramserver.cli.protocol import PROTOCOLS
 from paramserver.server import defaults
 
 DESCRIPTION = """\
@@ -79,6 +80,8 @@ COMMON = _section(
              "or `node replace` admits it"),
     Flag("--groups", "number of data groups that models are sharded over; the same on every node, and permanent "
          "[one per member]", flags.integer(1, GROUPS_MAX), metavar="N"),
+    Flag("--protocol", "consensus protocol, raft or paxos; the same on every node, and permanent",
+         flags.choice(*PROTOCOLS), metavar="NAME"),
     Flag("--token", "a name that distinguishes clusters with the same --members; not an access token",
          flags.name_value, metavar="TEXT"),
     Flag("--durability", "acknowledge an update once a majority has synced it to disk (fsync), or has only written it "

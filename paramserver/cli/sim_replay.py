@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from paramserver.cli import blas, codes, flags
 from paramserver.cli.flags import Flag
+from paramserver.cli.protocol import PROTOCOL
 from paramserver.cli.sim_run import KINDS, NODES_MAX, SEED_MAX
 
 DESCRIPTION = "Replay one seed of the deterministic simulator, with the same faults, events and result."
@@ -20,6 +21,7 @@ FLAGS = (
     Flag("--shrink", "on failure, search for a smaller case with the same failure"),
     Flag("--nodes", "number of nodes [chosen by the seed]", flags.integer(1, NODES_MAX)),
     Flag("--kind", "what to simulate: all (chosen by the seed), " + ", ".join(KINDS[1:]), flags.choice(*KINDS), "all"),
+    PROTOCOL,
 )
 
 
@@ -29,13 +31,13 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.lab.simulation import campaign
 
     kind = "" if values["kind"] == "all" else values["kind"]
-    seed, nodes = values["SEED"], values["nodes"]
-    case = campaign.draw_case(seed, kind=kind, nodes=nodes)
+    seed, nodes, protocol = values["SEED"], values["nodes"], values["protocol"]
+    case = campaign.draw_case(seed, kind=kind, nodes=nodes, protocol=protocol)
     if values["trace"]:
         case = replace(case, options=replace(case.options, keep_trace=True))
     report = campaign.run_case(case, kind=kind)
     if values["shrink"] and not report.ok:
-        shrunk = campaign.shrink_one(seed, report, kind=kind, nodes=nodes)
+        shrunk = campaign.shrink_one(seed, report, kind=kind, nodes=nodes, protocol=protocol)
         case, report = shrunk.case, shrunk.report
     if report.trace:
         print(report.trace)

@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
 
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.lab.final import FinalState, Replica, read_final
 from paramserver.lab.patience import Patience
@@ -45,6 +45,7 @@ class RoundsOptions:
     accuracy_min: float = 0.95
     timeout_s: float = 300.0
     folder: Path | None = None
+    server_flags: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +113,7 @@ def run_rounds_demo(options: RoundsOptions, reporter: Reporter) -> RoundsOutcome
     folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
     try:
         reporter.event("starting 3 servers and 2 workers on this machine")
-        with Cluster(SERVERS, folder=folder) as cluster:
+        with Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags)) as cluster:
             outcome = _Run(cluster, options, reporter).run()
     except LabError as error:
         raise LabError(error.cause, error.hint or f"logs are in {folder}") from error

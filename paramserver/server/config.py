@@ -93,6 +93,8 @@ class NodeConfig:
     """How long access tokens hold here without word from group 0's leader, which may have revoked them; 0: for ever."""
     zone: str = ""
     """Where this server stands, for workers that pull from near replicas; empty: nowhere in particular."""
+    protocol: str = defaults.PROTOCOL
+    """The consensus protocol, `raft` or `paxos`. The same on every node, and permanent."""
     durability: str = defaults.DURABILITY
     """When an update is acknowledged: `fsync`, once a majority has it on its disks; `replicated`, once a
     majority has written it, which a machine that stops may forget. The same on every node: each judges for itself what
@@ -185,6 +187,7 @@ class NodeConfig:
     def runtime_options(self) -> RuntimeOptions:
         usual = RuntimeOptions()
         return RuntimeOptions(
+            protocol=self.protocol,
             raft=self._raft(),
             asleep_heartbeat_ms=max(self.heartbeat_ms, min(2 * self.heartbeat_ms, self.election_timeout_ms // 2)),
             tick_ms=min(usual.tick_ms, max(1, self.heartbeat_ms // 2)),
@@ -233,6 +236,7 @@ class NodeConfig:
             election_timeout_ms=self.election_timeout_ms,
             election_spread_ms=max(1, round(usual.election_spread_ms * scale)),
             place_delay_ms=max(1, round(usual.place_delay_ms * scale)),
+            recover_after_ms=max(1, round(usual.recover_after_ms * scale)),
             # Over a long link the first to campaign needs a round trip and a half until the next one hears of it; else
             # both go on splitting the votes.
             hint_delay_ms=max(usual.hint_delay_ms, (self.election_timeout_ms - usual.election_timeout_ms) // 2),

@@ -2,6 +2,7 @@
 
 _MIB = 1 << 20
 
+PROTOCOL = "raft"
 DURABILITY = "fsync"
 TOKEN_TRUST_MS = 300_000
 IDENTITY_PERCENT = 67

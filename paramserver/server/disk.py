@@ -77,6 +77,7 @@ class Disk:
                 {node: recorded.get(node, "") for node in config.members}, config.token, config.groups
             )
             identity = load_or_create(filesystem, folder, cluster, config.node, listed=listed, formerly=formerly)
+            identity.use_protocol(config.protocol)
             if config.join:
                 identity.join()
             moved = _moved(identity, listed, {} if identity.cluster == cluster else recorded)

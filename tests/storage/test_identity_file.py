@@ -108,10 +108,10 @@ def test_a_log_without_identity_is_refused() -> None:
 
 def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryFileSystem()
-    monkeypatch.setattr("paramserver.consensus.storage.identity.FORMAT_VERSION", 2)
+    monkeypatch.setattr("paramserver.consensus.storage.identity.FORMAT_VERSION", 9)
     load(disk)
     monkeypatch.undo()
-    with pytest.raises(UnknownFormat, match="format 2"):
+    with pytest.raises(UnknownFormat, match="format 9"):
         load(disk)
 
 

@@ -14,9 +14,12 @@ from paramserver.consensus.core.interface import (
     CampaignNow,
     Entry,
     EntryKind,
+    Fetch,
     Heartbeat,
     HeartbeatResponse,
     Message,
+    Prepare,
+    Promise,
     ReadRequest,
     ReadResponse,
     RejoinResponse,
@@ -33,7 +36,10 @@ FROM_REMOVED = "from_removed"
 _OF_A_LEADER_OR_CANDIDATE = (
     AppendRequest,
     CampaignNow,
+    Fetch,
     Heartbeat,
+    Prepare,
+    Promise,  # Fetching can temporarily return a proposer to a configuration from before its donor joined.
     ReadResponse,
     RejoinResponse,
     Removed,
@@ -80,7 +86,7 @@ def _finishes(state: ReplicaState, message: Message) -> bool:
 def _plausible(message: AnyMessage) -> bool:
     """Whether indexes and terms are within bounds, so that adding them can't overflow on the wire or on disk."""
     match message:
-        case VoteRequest():
+        case VoteRequest() | Promise():
             return 0 <= message.last_index < INDEX_MAX and 0 <= message.last_term <= message.term
         case AppendResponse():
             indexes = (message.match_index, message.conflict_index, message.last_index)
@@ -101,6 +107,8 @@ def _plausible(message: AnyMessage) -> bool:
             return 0 < message.index < INDEX_MAX
         case SnapshotOffer():
             return 0 < message.meta.index < INDEX_MAX and 0 < message.meta.term <= message.term
+        case Fetch():
+            return 0 <= message.previous_index < INDEX_MAX and 0 <= message.previous_term <= message.term
         case _:
             return True
 

@@ -1,4 +1,4 @@
-"""Times and limits of one Raft replica.
+"""Times and limits of one replica, under either protocol.
 
 Owns: names, units, defaults, and which combinations make sense. Must not know: what they are used for elsewhere.
 """
@@ -35,6 +35,9 @@ class RaftConfig:
     hint_retry_ms_min: int = 10
     hint_retry_ms_max: int = 20
     """A refused pre-vote is repeated after a time in [min, max] while the leader's connection stays closed."""
+    recover_after_ms: int = 150
+    """Paxos only. An acceptor refuses the pre-vote of a proposer with an older log for this long and campaigns itself,
+    so that an ordinary failover fetches no entries. 0: it never refuses for that reason."""
     announce_ms: int = 0
     """A peer to which no entries are sent is told of a commit after this long, at the next tick. 0: at once, which
     costs two more messages for each commit and peer while few commands are in flight. Heartbeats carry the commit
@@ -82,7 +85,7 @@ class RaftConfig:
     def validate(self) -> list[str]:
         """All problems at once, one line each; empty when the configuration can be used."""
         zero_is_fine = {"announce_ms", "quiesce_after_ms", "place_delay_ms", "hint_delay_ms"}
-        zero_is_fine |= {"hint_retry_ms_min", "probe_bytes_max", "unloaded_after_bytes"}
+        zero_is_fine |= {"hint_retry_ms_min", "probe_bytes_max", "unloaded_after_bytes", "recover_after_ms"}
         problems = []
         for field in fields(self):
             value = getattr(self, field.name)

@@ -1,4 +1,4 @@
-"""One Raft replica of one group as a pure state machine.
+"""One replica of one group as a pure state machine. `RaftCore` and `PaxosCore` add the election.
 
 Owns: the wiring of its concerns (election, replication, following, log, commit, durability), which message goes where,
 and the `Ready` batch. Invariants: nothing here waits, reads a clock or draws a random number; the same inputs give the
@@ -7,7 +7,9 @@ same outputs. Must not know: disks, sockets, what payloads mean.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
 
 from paramserver.consensus.core.errors import InvariantViolated, MembershipRefused, NotLeader
 from paramserver.consensus.core.interface import (
@@ -25,6 +27,7 @@ from paramserver.consensus.core.interface import (
     MembershipChange,
     Message,
     Payload,
+    Prepare,
     Randomness,
     ReadRequest,
     ReadResponse,
@@ -57,9 +60,12 @@ from paramserver.consensus.core.replica.stale_messages import PeerIncarnations, 
 from paramserver.consensus.core.replica.state import ReplicaState
 from paramserver.consensus.core.replica.transfer import Transfer, may_take_over
 
+E = TypeVar("E", bound=Election)
+_OF_A_LEADER = (AppendRequest, Heartbeat, SnapshotOffer, CampaignNow)
 
-class RaftCore:
-    """The `Core` of `core/interface.py` by Raft. Drive it as that module's docstring says, from one thread."""
+
+class ReplicaCore(ABC, Generic[E]):
+    """The `Core` of `core/interface.py`. Drive it as that module's docstring says, from one thread."""
 
     def __init__(
         self,
@@ -111,11 +117,8 @@ class RaftCore:
         self._replication = Replication(
             self._state, self._durability, self._commit, self._round_begins, lambda: self._reconfiguration.committed()
         )
-        self._election = Election(
-            self._state,
-            self._durability,
+        self._election = self._make_election(
             random,
-            self._role_changed,
             lambda: self._quiescence.leadership_confirmed(),
             lambda: membership.may_lead(commit_index=self._commit.index),
         )
@@ -128,6 +131,16 @@ class RaftCore:
         )
         self._incarnations = PeerIncarnations()
         self._stop_if_removed()
+
+    @abstractmethod
+    def _make_election(
+        self, random: Randomness, leadership_confirmed: Callable[[], bool], may_lead: Callable[[], bool]
+    ) -> E:
+        """The arguments are those of `Election`."""
+
+    @abstractmethod
+    def _step_election(self, message: AnyMessage) -> None:
+        """Handle a message of the current term that only this protocol sends."""
 
     # --- inputs -----------------------------------------------------------------------------------------------------
 
@@ -143,6 +156,9 @@ class RaftCore:
                 # A sleeping group gets no ticks, so it could not wait until the next notice is due.
                 self._reconfiguration.tell(message.sender, at_once=self._quiescence.asleep)
             return
+        if self._election.is_foreign(message):
+            state.drop("other_protocol")
+            return
         if isinstance(message, Removed):
             self._handle_removed(message)
             return
@@ -151,7 +167,7 @@ class RaftCore:
         if not self._follow_incarnation(message) or not self._follow_term(message):
             return
         match message:
-            case AppendRequest() | Heartbeat() | SnapshotOffer() | CampaignNow():
+            case AppendRequest() | Heartbeat() | SnapshotOffer() | CampaignNow() if self._from_leader(message):
                 self._step_leader(message)
             case ReadRequest():
                 self._reads.handle_read_request(message)
@@ -165,16 +181,19 @@ class RaftCore:
                 self._rejoin.handle_rejoin_request(message)
             case RejoinResponse():
                 self._rejoin.handle_rejoin_response(message)
-            case VoteRequest():
+            case VoteRequest(pre=True):
                 self._replication.doubted(message.sender)
-                if message.pre:
-                    self._election.handle_pre_vote_request(message)
-                else:
-                    self._election.handle_vote_request(message)
+                self._election.handle_pre_vote_request(message)
             case VoteResponse():
                 self._election.handle_vote_response(message)
                 if message.pre and not message.granted:
                     self._election.retry_refused_pre_vote()
+            case _:
+                self._step_election(message)
+
+    def _from_leader(self, message: AnyMessage) -> bool:
+        """Whether only the leader of the message's term can have sent it."""
+        return isinstance(message, _OF_A_LEADER)
 
     def _follow_incarnation(self, message: Message) -> bool:
         """Note a new incarnation of the sender. False for a message that an earlier incarnation sent."""
@@ -201,11 +220,10 @@ class RaftCore:
         if message.term < state.term:
             return self._handle_earlier_term(message)
         if message.term > state.term:
-            if isinstance(message, VoteRequest) and not message.transfer and self._election.protects_leader():
+            if isinstance(message, VoteRequest | Prepare) and not message.transfer and self._election.protects_leader():
                 state.drop("vote_against_live_leader")
                 return False
-            leads = isinstance(message, AppendRequest | Heartbeat | SnapshotOffer | CampaignNow)
-            self._election.become_follower(message.term, message.sender if leads else 0)
+            self._election.become_follower(message.term, message.sender if self._from_leader(message) else 0)
         return True
 
     def _handle_earlier_term(self, message: AnyMessage) -> bool:
@@ -333,7 +351,16 @@ class RaftCore:
         return self._transfer.problem_of(to)
 
     def storage(self, *, stalled: bool) -> None:
+        self._state.disk_stalled = stalled
+        self._fitness_changed()
+
+    def distrust(self, *, distrusted: bool) -> None:
+        self._state.distrusted = distrusted
+        self._fitness_changed()
+
+    def _fitness_changed(self) -> None:
         state = self._state
+        stalled = state.disk_stalled or state.distrusted
         if stalled == state.storage_stalled:
             return
         state.storage_stalled = stalled

@@ -1,4 +1,6 @@
-"""Who leads: timers, pre-votes, votes, and every change of term, role and leader.
+"""The part of an election that both protocols share: timers, pre-votes, and every change of term, role and leader.
+
+`RaftElection` and the Paxos `Proposer` add how a candidate wins.
 
 Owns: term, vote, role and leader of the shared state; the campaign timer; answers of the election under way.
 Invariants: terms never fall; a replica gives one vote a term; a vote is counted or sent only once it is durable; a
@@ -13,16 +15,17 @@ pre_vote_refused_without_term).
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from paramserver.consensus.core.interface import Randomness, ReplicaId, Role, VoteRequest, VoteResponse
+from paramserver.consensus.core.interface import AnyMessage, Randomness, ReplicaId, Role, VoteRequest, VoteResponse
 from paramserver.consensus.core.quorum import VoteOutcome, election_outcome
 from paramserver.consensus.core.replica.config import TERM_MAX
 from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.core.replica.state import ReplicaState
 
 
-class Election:
+class Election(ABC):
     __slots__ = (
         "_closed",
         "_deadline_ms",
@@ -70,6 +73,28 @@ class Election:
         self._silence_ms = 0
         """Time since the last message of the leader."""
         self._restart_timer()
+
+    # --- what a protocol decides ------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def is_foreign(self, message: AnyMessage) -> bool:
+        """Whether only the other protocol sends this message."""
+
+    @abstractmethod
+    def _next_term(self) -> int:
+        """The term in which this replica would be a candidate."""
+
+    @abstractmethod
+    def _solicit(self) -> None:
+        """This replica has become a candidate: ask the voters."""
+
+    @abstractmethod
+    def _quorum_granted(self) -> None:
+        """A quorum supports this candidate."""
+
+    @abstractmethod
+    def _supports(self, request: VoteRequest) -> bool:
+        """Whether the log of a pre-vote's sender is acceptable. Called only if nothing else forbids the grant."""
 
     # --- timers -----------------------------------------------------------------------------------------------------
 
@@ -168,15 +193,18 @@ class Election:
         self._votes_received = {state.me}
         self._refused = set()
         self._on_role()
-        self._ask(pre=True)
+        self._ask(self._next_term(), pre=True)
         self._decide()
 
     def _may_campaign(self) -> bool:
         """A replica with a stalled disk could not lead, nor make its own vote durable (bug:
         stalled_leader_stays)."""
         state = self._state
-        able = not state.storage_stalled and not state.removed and self._remembers()
-        return able and self._may_lead() and state.term < TERM_MAX - 2
+        able = self._fit() and not state.removed and self._remembers()
+        return able and self._may_lead() and self._next_term() < TERM_MAX - 1
+
+    def _fit(self) -> bool:
+        return not self._state.storage_stalled
 
     def _remembers(self) -> bool:
         """False if acknowledged entries may be lost here: with this replica's vote a leader could win that lacks them,
@@ -191,7 +219,7 @@ class Election:
     def _become_candidate(self, *, transferred: bool = False) -> None:
         state = self._state
         self._transferred = transferred
-        state.term += 1
+        state.term = self._next_term()
         state.vote = state.me
         state.role = Role.CANDIDATE
         state.leader = 0
@@ -200,7 +228,7 @@ class Election:
         self._refused = set()
         self._restart_timer()
         self._on_role()
-        self._ask(pre=False)
+        self._solicit()
 
     def vote_durable(self) -> None:
         """Something became durable: count this candidate's own vote if that was it."""
@@ -223,7 +251,7 @@ class Election:
             if state.role is Role.PRE_CANDIDATE:
                 self._become_candidate()
             else:
-                self._become_leader()
+                self._quorum_granted()
         elif state.role is Role.CANDIDATE and (outcome is VoteOutcome.LOST or self._hopeless()):
             self.become_follower(state.term, 0)
             if self._lost in self._closed:
@@ -240,7 +268,7 @@ class Election:
 
     # --- asking -----------------------------------------------------------------------------------------------------
 
-    def _ask(self, *, pre: bool) -> None:
+    def _ask(self, term: int, *, pre: bool) -> None:
         state = self._state
         # A pre-vote names the term that would follow. A request for a real vote waits until the candidate's own vote is
         # durable.
@@ -251,7 +279,7 @@ class Election:
                     VoteRequest(
                         sender=state.me,
                         to=voter,
-                        term=state.term + 1 if pre else state.term,
+                        term=term,
                         incarnation=state.incarnation,
                         pre=pre,
                         last_index=state.log.last_index,
@@ -267,7 +295,7 @@ class Election:
         if answer.pre:
             asked = Role.PRE_CANDIDATE
             # A refusal carries the refuser's term, a grant the term asked for.
-            current = answer.term == state.term + 1 if answer.granted else True
+            current = answer.term == self._next_term() if answer.granted else True
         else:
             asked = Role.CANDIDATE
             current = answer.term == state.term
@@ -295,18 +323,7 @@ class Election:
 
     def handle_pre_vote_request(self, request: VoteRequest) -> None:
         free = request.term > self._state.term and not self.protects_leader()
-        granted = free and self._remembers() and self._up_to_date(request)
-        self._answer(request, granted=granted)
-
-    def handle_vote_request(self, request: VoteRequest) -> None:
-        """The request is of the current term: `RaftCore._follow_term` has adopted a higher one, or dropped the request
-        because a leader is alive."""
-        state = self._state
-        free = state.vote == request.sender or (state.vote == 0 and state.leader == 0)
-        granted = free and self._remembers() and self._up_to_date(request)
-        if granted:
-            state.vote = request.sender
-            self._restart_timer()
+        granted = free and self._remembers() and self._supports(request)
         self._answer(request, granted=granted)
 
     def _up_to_date(self, request: VoteRequest) -> bool:

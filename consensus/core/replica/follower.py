@@ -17,6 +17,7 @@ from paramserver.consensus.core.interface import (
     AppendResponse,
     Heartbeat,
     HeartbeatResponse,
+    SnapshotMeta,
     SnapshotOffer,
 )
 from paramserver.consensus.core.replica.commit import Commit
@@ -119,10 +120,16 @@ class Follower:
 
     def handle_snapshot(self, offer: SnapshotOffer) -> None:
         """The host has received a whole snapshot from the leader."""
-        state, meta = self._state, offer.meta
+        if self.take_snapshot(offer.meta):
+            self.verified = max(self.verified, offer.meta.index)
+            self._owed = True
+
+    def take_snapshot(self, meta: SnapshotMeta) -> bool:
+        """Make the log cover a received snapshot. False if the snapshot is invalid."""
+        state = self._state
         if problem_of(meta.configuration) or meta.term > state.term:
             state.drop("bad_snapshot")
-            return
+            return False
         if meta.index > self._commit.index:
             if state.log.term(meta.index) == meta.term:
                 # The log holds these entries already: now they are known to be committed.
@@ -130,8 +137,7 @@ class Follower:
             else:
                 state.log.restore(meta, commit_index=self._commit.index)
                 self._commit.restore(meta)
-        self.verified = max(self.verified, meta.index)
-        self._owed = True
+        return True
 
     def owe_answer(self) -> None:
         """There is news for the leader, so an answer is due."""

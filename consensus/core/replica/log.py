@@ -164,6 +164,11 @@ class Log:
         """Index of the first entry kept whose term is at least `term`; one past the end when there is none."""
         return self.first_index + bisect_left(self._entries, term, key=_term)
 
+    def last_up_to(self, index: int, term: int) -> int:
+        """The highest index at which this log can equal one that has `term` at `index`. At most the base if no entry
+        that is kept qualifies."""
+        return min(index, self.start_of_term(term + 1) - 1)
+
     # --- writing ----------------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:

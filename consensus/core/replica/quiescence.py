@@ -27,6 +27,8 @@ from paramserver.consensus.core.interface import (
     AppendResponse,
     Heartbeat,
     HeartbeatResponse,
+    Prepare,
+    Promise,
     ReadRequest,
     RejoinRequest,
     ReplicaId,
@@ -127,7 +129,7 @@ class Quiescence:
     def wakes(self, message: AnyMessage) -> bool:
         """Whether a message means that something happened, and was not merely under way when the group fell asleep."""
         state = self._state
-        if isinstance(message, VoteRequest | ReadRequest | RejoinRequest):
+        if isinstance(message, VoteRequest | Prepare | ReadRequest | RejoinRequest):
             return True
         if message.term != state.term:
             return message.term > state.term
@@ -137,7 +139,7 @@ class Quiescence:
                     return message.forgetful
                 case AppendResponse():
                     return message.forgetful or message.rejected
-                case VoteResponse():
+                case VoteResponse() | Promise():
                     return False
                 case _:
                     return True

@@ -16,6 +16,8 @@ from paramserver.consensus.core.interface import (
     AppendResponse,
     Heartbeat,
     HeartbeatResponse,
+    Prepare,
+    Promise,
     ReadRequest,
     ReadResponse,
     ReplicaId,
@@ -58,6 +60,8 @@ def answer_to_earlier_term(state: ReplicaState, message: AnyMessage) -> AnyMessa
     match message:
         case VoteRequest():
             return VoteResponse(sender=me, to=to, term=term, incarnation=incarnation, pre=False, granted=False)
+        case Prepare():
+            return Promise(sender=me, to=to, term=term, incarnation=incarnation, granted=False)
         case AppendRequest():
             return AppendResponse(
                 sender=me,

@@ -14,6 +14,8 @@ from paramserver.consensus.core.replica.membership import Membership
 class ReplicaState:
     __slots__ = (
         "config",
+        "disk_stalled",
+        "distrusted",
         "dropped",
         "forgetful",
         "group",
@@ -49,7 +51,7 @@ class ReplicaState:
         self.membership = membership
         self.log = log
         self.term = term
-        """Never falls. Changed by election.py only, as are vote, role and leader."""
+        """Never falls. Changed by the election only, as are vote, role and leader."""
         self.vote = vote
         """The replica that got this one's vote in `term`; 0: none yet. Set at most once in a term."""
         self.role = Role.FOLLOWER
@@ -59,8 +61,12 @@ class ReplicaState:
         """It may have lost entries it acknowledged, and counts for nothing. Ended by rejoin.py only."""
         self.removed = False
         """It is not a member any more, and does nothing. Changed by core.py only."""
-        self.storage_stalled = False
+        self.disk_stalled = False
         """The host reported that its disk makes no progress (bug: stalled_leader_stays). Changed by core.py only."""
+        self.distrusted = False
+        """The host reported that the state machine's state is wrong. Changed by core.py only."""
+        self.storage_stalled = False
+        """One of the two holds, so this replica should not lead."""
         self.dropped: dict[str, int] = {}
         """Messages dropped, by reason."""
 

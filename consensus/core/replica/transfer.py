@@ -12,6 +12,7 @@ twice, or after the transfer was given up: that costs one election.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 from paramserver.consensus.core.errors import Busy, NotLeader, TransferRefused
@@ -33,6 +34,7 @@ class Transfer:
     """Of one replica; it matters while that leads."""
 
     __slots__ = (
+        "_attempts",
         "_commit",
         "_disconnected",
         "_durability",
@@ -66,6 +68,8 @@ class Transfer:
         """Leadership begins or ends."""
         self._tried = False
         """A transfer was tried because the disk stalled."""
+        self._attempts: Counter[ReplicaId] = Counter()
+        """How often `to_best` chose each voter. A voter that is unfit to lead ignores the order without saying so."""
         self._end()
 
     def _end(self) -> None:
@@ -206,15 +210,17 @@ class Transfer:
     def disk_recovered(self) -> None:
         """The next stall may begin a new transfer."""
         self._tried = False
+        self._attempts.clear()
 
     def to_best(self) -> bool:
-        """Hand over to the voter that holds most of the log, to the preferred one of equals. False when none can take
-        over."""
+        """Hand over to the voter that holds most of the log, to the preferred one of equals. Repeated calls try the
+        voters in turn. False when none can take over."""
         if self.transferee:
             return True
         state, progress = self._state, self._replication.progress
         voters = state.membership.configuration.voters
         fit = [voter for voter in voters if voter != state.me and not self.problem_of(voter)]
         if fit:
-            self._start(max(fit, key=lambda voter: progress[voter].match_index))
+            self._start(max(fit, key=lambda voter: (-self._attempts[voter], progress[voter].match_index)))
+            self._attempts[self.transferee] += 1
         return bool(fit)

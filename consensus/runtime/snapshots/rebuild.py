@@ -3,7 +3,7 @@
 Owns the reason, and the steps:
 
 1. Nothing more is applied, and a mark on the disk tells the same after a restart.
-2. The replica hands over leadership, and does not campaign.
+2. The replica hands over leadership. It campaigns only if the group needs its log (X4 sound-log-is-usable).
 3. It asks its leader for a snapshot that goes at least as far as the wrong state, and takes it although its log lacks
    nothing.
 4. It loads the snapshot, and applies the entries after it from its own log, which is sound.

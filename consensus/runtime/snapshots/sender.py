@@ -82,7 +82,8 @@ def _no_chunks() -> Iterator[memoryview]:
 
 
 class SnapshotSender:
-    """Sends for one replica while it leads. `idle`: nothing is being sent any more, so older files may be deleted."""
+    """Sends for one replica while it leads, or while a Paxos proposer recovers from it. `idle`: nothing is being sent
+    any more, so older files may be deleted."""
 
     def __init__(
         self,
@@ -394,7 +395,7 @@ class SnapshotSender:
         self._broken_off.clear()
 
     def stop(self) -> None:
-        """Leadership ended: the core has forgotten its peers."""
+        """Leadership or the term ended: the core has forgotten its peers."""
         transfers, self._transfers = self._transfers, {}
         self._retries.clear()
         self._broken_off.clear()

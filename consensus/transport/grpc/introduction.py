@@ -20,11 +20,14 @@ from typing import Protocol
 
 from paramserver.consensus.core.configuration import ADDRESS_BYTES_MAX
 from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.core.protocols import PAXOS, RAFT
 from paramserver.consensus.transport.messages import NUMBER_MAX
 from paramserver.consensus.transport.sockets.wire import Origin
 from paramserver.consensus.v1 import consensus_pb2 as pb
 
 PROTOCOL = 2
+PROTOCOLS = {RAFT: PROTOCOL, PAXOS: 3}
+"""The wire version of each consensus protocol. Releases without Paxos reject every version but 2 (X5 one-protocol)."""
 UUID_BYTES = 16
 LIFE_BYTES_MAX = 16
 PORT_MAX = 65535
@@ -46,6 +49,9 @@ class Folder(Protocol):
 
     @property
     def uuid(self) -> bytes: ...
+
+    @property
+    def protocol(self) -> str: ...
 
     @property
     def peers(self) -> dict[NodeId, bytes]: ...
@@ -270,8 +276,15 @@ class Introductions:
 
     def _refusal(self, request: pb.IntroduceRequest) -> str:
         folder = self._folder
-        if request.protocol != PROTOCOL:
-            return f"protocol: {request.protocol}, expected {PROTOCOL}; run the same version everywhere"
+        protocol = next((name for name, version in PROTOCOLS.items() if version == request.protocol), None)
+        if protocol is None:
+            expected = PROTOCOLS[folder.protocol]
+            return f"protocol: {request.protocol}, expected {expected}; run the same version everywhere"
+        if protocol != folder.protocol:
+            return (
+                f"protocol: node {request.node} runs {protocol}, but node {folder.node} runs {folder.protocol}; start "
+                "every node with the same --protocol, on a version that has this flag"
+            )
         if request.cluster != folder.cluster:
             return (
                 f"cluster: {request.cluster[:16].hex()}, expected {folder.cluster.hex()}; give every node the same "
@@ -355,7 +368,7 @@ class Introductions:
             node_uuid=folder.uuid,
             incarnation=self._incarnation,
             to_node=to_node,
-            protocol=PROTOCOL,
+            protocol=PROTOCOLS[folder.protocol],
             activated=folder.activated,
             known_answers=self._known_answers,
             life=self._life,

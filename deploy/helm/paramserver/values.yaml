@@ -7,6 +7,9 @@ image:
 # The initial number of servers. It cannot change after the installation; add servers with `paramserver node add`.
 replicas: 3
 
+# The consensus protocol, raft or paxos. It cannot change after the installation.
+protocol: raft
+
 # true: servers advertise RELEASE-N.RELEASE.NAMESPACE.svc, which clients in every namespace can resolve.
 # false: they advertise RELEASE-N.RELEASE, which resolves only in their own namespace.
 # Unset: true for a new installation; `helm upgrade` keeps the names in use. The certificates must cover the names.

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from paramserver.admin import status
+from paramserver.consensus.core.paxos.ballot import BALLOTS_PER_ROUND
+from paramserver.consensus.core.protocols import PAXOS
 from paramserver.lab.chaos.growth import Sampler
 from paramserver.lab.chaos.kinds import During, Need
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
@@ -67,11 +69,12 @@ def run_stage(
     tell: Tell,
     struck: Callable[[Struck, StageRun], None] = lambda _one, _run: None,
     environment: dict[str, str] | None = None,
+    server_flags: tuple[str, ...] = (),
 ) -> StageRun:
     """`faults`: usually the stage's; a soak draws them without end. `struck` is told of each. Raises nothing but what
     ends the whole run (Ctrl-C, a defect)."""
     run = StageRun(stage, time.monotonic(), folder)
-    options = ServerOptions(flags=SERVER_FLAGS, environment=environment or {})
+    options = ServerOptions(flags=(*SERVER_FLAGS, *server_flags), environment=environment or {})
     tell(f"stage {stage.name}: {plan.nodes} servers are started{', joined by links that can fail' * run.proxied}")
     try:
         with Cluster(
@@ -129,14 +132,15 @@ class _Nemesis:
         self._position = self._where()
 
     def _where(self) -> tuple[int, int]:
-        """Commits and terms, summed over all groups as far as anybody knows."""
+        """Commits and terms (Paxos rounds), summed over all groups as far as anybody knows."""
         nodes = status.reached(self._cluster.statuses(timeout_s=1.0))
         commits: dict[int, int] = {}
         terms: dict[int, int] = {}
         for node in nodes:
             for state in node.groups:
                 commits[state.group] = max(commits.get(state.group, 0), state.commit_index)
-                terms[state.group] = max(terms.get(state.group, 0), state.term)
+                term = state.term // BALLOTS_PER_ROUND if node.protocol == PAXOS else state.term
+                terms[state.group] = max(terms.get(state.group, 0), term)
         return sum(commits.values()), sum(terms.values())
 
     def _strike(self, planned: Planned) -> bool:

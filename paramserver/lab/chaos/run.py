@@ -41,7 +41,7 @@ Tell = Callable[[str], None]
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChaosOptions:
     """`minutes`: of a soak, None of a run. `folder`: where logs and data folders lie (None: temporary). `keep`: also
-    when all is well. `environment`: of the servers."""
+    when all is well. `environment`, `server_flags`: of the servers."""
 
     plan: Plan
     seed: int
@@ -51,6 +51,7 @@ class ChaosOptions:
     folder: Path | None = None
     keep: bool = False
     environment: dict[str, str] | None = None
+    server_flags: tuple[str, ...] = ()
 
 
 def run_chaos(options: ChaosOptions, tell: Tell) -> ChaosResult:
@@ -103,6 +104,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
                 tell=tell,
                 struck=struck,
                 environment=options.environment,
+                server_flags=options.server_flags,
             )
         )
     tell("the same training again without faults, to compare every bit")
@@ -134,7 +136,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
         versions=machine.versions(),
         machine=machine.machine(),
         durability=DURABILITY,
-        loads=_loads(plan),
+        loads=_loads(plan, options.server_flags),
         stages=judged_stages,
         faults=faults_found,
         timeline=_timeline(runs, faults_found, origin_s),
@@ -191,7 +193,7 @@ def _judge(run: StageRun, plan: Plan, seed: int, origin_s: float) -> tuple[tuple
     return faults, stage
 
 
-def _loads(plan: Plan) -> dict[str, dict[str, object]]:
+def _loads(plan: Plan, server_flags: Sequence[str]) -> dict[str, dict[str, object]]:
     return {
         DIGITS: {
             "ranks": plan.digits_ranks, "mode": "BSP", "model": "64-128-64-10 perceptron on handwritten digits, adam",
@@ -205,7 +207,7 @@ def _loads(plan: Plan) -> dict[str, dict[str, object]]:
             "pace_ms": plan.reads_pace_ms, "each_node_pace_ms": plan.node_reads_pace_ms,
             "checked": "linearizable reads against what was acknowledged or read before each began",
         },
-        "servers": {"flags": " ".join(SERVER_FLAGS)},
+        "servers": {"flags": " ".join((*SERVER_FLAGS, *server_flags))},
     }  # fmt: skip
 
 

@@ -222,7 +222,7 @@ def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int], eve
                 replicas[group, str(member.node)] = max(0, state.last_index - member.match_index)
     yield _gauge("group_leading", "1 if this node is the group's active leader.", leads, ["group"])
     yield _gauge("group_led", "1 if this node's replica is running and knows a leader.", known, ["group"])
-    yield _gauge("group_term", "The group's Raft term.", terms, ["group"])
+    yield _gauge("group_term", "The group's Raft term or Paxos ballot.", terms, ["group"])
     yield _gauge("group_state_bytes", "Memory used by the replica's state.", sizes, ["group"])
     yield _gauge("group_log_entries", "Log entries not yet compacted into a snapshot.", entries, ["group"])
     yield _gauge("group_unapplied_entries", "Committed entries not yet applied on this node.", applied, ["group"])

@@ -1,4 +1,4 @@
-"""Drives Raft cores in memory: a host that holds what is durable, and a network of queues.
+"""Drives cores in memory: a host that holds what is durable, and a network of queues.
 
 Nothing happens by itself: tests say what is persisted, delivered, lost, and how much time passes.
 """
@@ -21,6 +21,7 @@ from paramserver.consensus.core.interface import (
     Heartbeat,
     HeartbeatResponse,
     Message,
+    Promise,
     Randomness,
     ReadResult,
     Ready,
@@ -30,7 +31,9 @@ from paramserver.consensus.core.interface import (
     VoteRequest,
     VoteResponse,
 )
-from paramserver.consensus.core.raft import RaftConfig, RaftCore
+from paramserver.consensus.core.protocols import CORES, PAXOS
+from paramserver.consensus.core.raft import RaftConfig
+from paramserver.consensus.runtime.options import RuntimeOptions
 
 M = TypeVar("M", bound=Message)
 THREE = Configuration((1, 2, 3))
@@ -138,7 +141,9 @@ class Host:
         disk: Disk | None = None,
         config: RaftConfig | None = None,
         random: Randomness | None = None,
+        protocol: str = "",
     ) -> None:
+        self.protocol = protocol or RuntimeOptions().protocol
         self.replica = replica
         self.configuration = configuration
         self.config = config or RaftConfig()
@@ -154,7 +159,7 @@ class Host:
         self.applied: list[Entry] = []
         self.snapshots_asked: list[int] = []
         self.reads: list[ReadResult] = []
-        self.core = RaftCore(
+        self.core = CORES[self.protocol](
             group=1,
             replica=self.replica,
             configuration=self.configuration,
@@ -242,8 +247,7 @@ class Host:
         for pre in (True, False):
             for voter in (*self.core.configuration.voters, *self.core.configuration.outgoing):
                 if voter != self.replica and self.core.status().role is not Role.LEADER:
-                    term = self.core.status().term + pre
-                    self.step(self.message(VoteResponse, sender=voter, term=term, pre=pre, granted=True))
+                    self.step(self._grant(voter, pre=pre))
             if self.core.status().role is not Role.LEADER:
                 self.persist()
         if self.core.status().role is not Role.LEADER:
@@ -251,6 +255,12 @@ class Host:
         self.persist()
         self.sent.clear()
         return self
+
+    def _grant(self, voter: int, *, pre: bool) -> AnyMessage:
+        if self.protocol == PAXOS and not pre:
+            return self.message(Promise, sender=voter, granted=True)
+        term = self.core._election._next_term() if pre else self.term
+        return self.message(VoteResponse, sender=voter, term=term, pre=pre, granted=True)
 
     def message(self, kind: type[M], *, sender: int, term: int | None = None, **fields: Any) -> M:
         """A message to this replica, of its own term and a first life unless told otherwise."""

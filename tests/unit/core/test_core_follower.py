@@ -19,6 +19,8 @@ from tests.unit.core.harness import (
     only,
 )
 
+pytestmark = pytest.mark.usefixtures("scripted_protocol")
+
 
 def test_entries_are_acknowledged_only_once_durable() -> None:
     host = follower(1, term=1)

@@ -23,6 +23,7 @@ from paramserver.consensus.core.interface import (
 )
 from paramserver.consensus.core.raft import RaftConfig
 from paramserver.consensus.core.replica.stale_messages import INCARNATIONS_MAX
+from tests.protocols import raft_only
 from tests.unit.core.harness import (
     THREE,
     Cluster,
@@ -36,6 +37,8 @@ from tests.unit.core.harness import (
     of,
     offer,
 )
+
+pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 LEARNING = Configuration((1, 2, 3), learners=(4,), next_replica=5)
 
@@ -431,6 +434,7 @@ def test_a_learner_never_campaigns_and_never_counts() -> None:
     assert host.core.status().commit_index == 1
 
 
+@raft_only
 def test_a_learner_that_was_promoted_without_knowing_votes_when_it_is_asked() -> None:
     """Its log lags, the candidate's does not. If it refused, three voters of four, one of them dead, could be stuck
     (dissertation section 4.1: requests are taken without asking one's own configuration)."""
@@ -443,6 +447,7 @@ def test_a_learner_that_was_promoted_without_knowing_votes_when_it_is_asked() ->
 # --- strangers and those who left -----------------------------------------------------------------------------------
 
 
+@raft_only
 def test_a_lagging_replica_follows_and_elects_members_that_it_does_not_know_yet() -> None:
     host = follower(1, replica=2)
     host.append(entry(2, 2), after=(1, 1), term=2, sender=7)

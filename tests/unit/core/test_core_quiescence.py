@@ -13,6 +13,7 @@ from paramserver.consensus.core.interface import (
     Role,
 )
 from paramserver.consensus.core.raft import RaftConfig
+from tests.protocols import raft_only
 from tests.unit.core.harness import (
     Cluster,
     Disk,
@@ -28,6 +29,8 @@ from tests.unit.core.harness import (
     of,
     only,
 )
+
+pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 SLEEPY = RaftConfig(quiesce_after_ms=200)
 
@@ -215,6 +218,7 @@ def test_closed_connection_to_the_leader_wakes_and_hints() -> None:
 
 
 @pytest.mark.parametrize("what", ["heartbeat", "entries", "commit", "vote", "pre-vote", "order", "restarted"])
+@raft_only
 def test_message_that_means_something_wakes_a_follower(what: str) -> None:
     host = sleeping_follower()
     if what == "heartbeat":
@@ -271,6 +275,7 @@ def test_quiesced_leader_asked_for_a_vote_protects_itself_only_once_confirmed() 
     assert (host.role, host.term) == (Role.LEADER, term)
 
 
+@raft_only
 def test_quiesced_leader_gives_way_to_a_candidate() -> None:
     """bug: quiesced_leader_protects_itself."""
     host = sleeping_leader()

@@ -27,6 +27,7 @@ SMALL = RaftConfig(
     persist_bytes_max=15,
     committed_bytes_max=10,
     uncommitted_bytes_max=60,
+    recover_after_ms=0,
 )
 
 
@@ -56,7 +57,8 @@ class Chaos:
             snapshot = host.disk.snapshot
             ok = snapshot is not None and self.random.random() < 0.7 and not {replica, host.replica} & self.cut
             # Who was deposed meanwhile must not send it in the new leader's term.
-            ok = ok and host.role is Role.LEADER
+            donor = host.protocol == "paxos" and host.core.status().vote == replica
+            ok = ok and (host.role is Role.LEADER or donor)
             if ok and snapshot is not None:
                 life = host.disk.incarnation
                 receiver = self.hosts[replica]

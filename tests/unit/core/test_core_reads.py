@@ -16,6 +16,8 @@ from paramserver.consensus.core.interface import (
 from paramserver.consensus.core.raft import RaftConfig
 from tests.unit.core.harness import AppendResponse, Cluster, Disk, Heartbeat, Host, follower, leader, of, only
 
+pytestmark = pytest.mark.usefixtures("scripted_protocol")
+
 LEARNING = Configuration((1, 2, 3), (4,))
 
 

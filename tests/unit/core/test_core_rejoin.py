@@ -16,7 +16,10 @@ from paramserver.consensus.core.interface import (
     VoteRequest,
     VoteResponse,
 )
+from tests.protocols import raft_only
 from tests.unit.core.harness import THREE, Cluster, Disk, Host, entry, leader, log_of, meta, of, offer, only
+
+pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 
 def forgetful(*terms: int, term: int = 3, vote: int = 0, commit: int = 4, replica: int = 2) -> Host:
@@ -49,6 +52,7 @@ def test_its_log_may_end_before_what_it_knew_to_be_committed() -> None:
         Host(2, disk=Disk(HardState(3, 0, 4), list(log_of(1, 1))))
 
 
+@raft_only
 def test_it_does_not_vote() -> None:
     host = forgetful()
     for pre in (True, False):

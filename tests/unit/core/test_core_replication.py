@@ -5,6 +5,7 @@ import pytest
 from paramserver.consensus.core.errors import Busy, InvariantViolated, NotLeader
 from paramserver.consensus.core.interface import Configuration, EntryKind, Role
 from paramserver.consensus.core.raft import RaftConfig
+from tests.protocols import raft_only
 from tests.unit.core.harness import (
     AppendRequest,
     AppendResponse,
@@ -20,6 +21,8 @@ from tests.unit.core.harness import (
     meta,
     of,
 )
+
+pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 
 def reject(host: Host, sender: int, *, index: int, term: int = 0, incarnation: int = 1) -> list[AppendRequest]:
@@ -51,6 +54,7 @@ def replicating(*terms: int, **rest) -> Host:  # type: ignore[no-untyped-def]
 # --- requests -------------------------------------------------------------------------------------------------------
 
 
+@raft_only
 def test_new_leader_heartbeats_and_probes_with_its_no_op() -> None:
     host = follower(1, 1, replica=1)
     host.tick(300)

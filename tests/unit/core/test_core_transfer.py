@@ -1,10 +1,15 @@
 """Leadership handed over: on order, in time, or not at all; and by a leader whose disk stands still."""
 
+import random
+
 import pytest
 
 from paramserver.consensus.core.errors import Busy, NotLeader, TransferRefused
 from paramserver.consensus.core.interface import AnyMessage, CampaignNow, Configuration, Role, VoteRequest, VoteResponse
+from tests.protocols import raft_only
 from tests.unit.core.harness import AppendResponse, Cluster, Disk, Host, entry, follower, leader, of, only
+
+pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 LEARNING = Configuration((1, 2, 3), (4,))
 
@@ -100,6 +105,7 @@ def test_order_is_repeated_in_case_it_was_lost() -> None:
     assert orders(host.tick(20)) == [(2, 2)]
 
 
+@raft_only
 def test_transferee_campaigns_at_once_without_a_pre_vote() -> None:
     host = follower(1, 1, term=1)
     host.append(after=(1, 2))
@@ -140,6 +146,7 @@ def test_learner_and_stalled_replica_ignore_the_order() -> None:
         assert host.role is Role.FOLLOWER
 
 
+@raft_only
 def test_voter_does_not_protect_a_leader_that_hands_over() -> None:
     host = follower(1, term=1)
     host.heartbeat()
@@ -150,6 +157,7 @@ def test_voter_does_not_protect_a_leader_that_hands_over() -> None:
     assert only(VoteResponse, host.step(request) + host.persist()).granted
 
 
+@raft_only
 def test_later_candidacies_are_not_by_order() -> None:
     host = follower(1, term=1)
     host.append(after=(1, 1))
@@ -357,3 +365,18 @@ def test_disk_that_stands_still_again_hands_over_again() -> None:
         host.match(3, 2)
     host.core.storage(stalled=True)
     assert (host.role, host.core.status().transferee) == (Role.LEADER, 2)
+
+
+def test_a_distrusted_leader_that_is_needed_tries_every_voter() -> None:
+    """Replicas 1 and 2 are distrusted and ahead of replica 3, and the other two are down (X4 sound-log-is-usable)."""
+    five = Configuration((1, 2, 3, 4, 5))
+    logs = {1: (1, 1), 2: (1, 1), 3: (1,)}
+    cluster = Cluster(
+        *(follower(*log, replica=at, configuration=five, random=random.Random(at)) for at, log in logs.items())
+    )
+    cluster.down = {4, 5}
+    for replica in (1, 2):
+        cluster.hosts[replica].core.distrust(distrusted=True)
+    cluster.run(4000)
+    assert cluster.leader().replica == 3
+    assert cluster.leader().terms()[:2] == [1, 1]

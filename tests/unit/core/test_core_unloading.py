@@ -22,6 +22,8 @@ from tests.unit.core.harness import (
     of,
 )
 
+pytestmark = pytest.mark.usefixtures("scripted_protocol")
+
 TEN = b"x" * 10
 NOTHING_KEPT = RaftConfig(unloaded_after_bytes=0)
 

@@ -100,3 +100,12 @@ def test_a_joint_configuration_needs_both_its_halves() -> None:
     assert "1 of its 2 outgoing voters may have" in stops(answers(2))[0]
     # One that knows only an older configuration is not asked what it is.
     assert [one.forgetful for one in stopped((at(3), *answers(4)))] == [(4,)]
+
+
+def test_entries_that_only_a_diverged_snapshot_covers_are_named_with_the_way_out() -> None:
+    diverged = at(2, distrusted="wrong digest", first_index=8)
+    (line,) = stops((at(1, last_index=6), diverged, GONE))
+    assert line.startswith("! group 1 has stopped: its replica on node 2 has diverged")
+    assert "Start node 3; if that data is lost, restore a backup" in line
+    assert stops((at(1, last_index=7), diverged, GONE)) == []
+    assert stops((at(1, last_index=6), diverged, at(3))) == []

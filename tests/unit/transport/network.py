@@ -27,6 +27,7 @@ class Folder:
     def __init__(self, node: NodeId, *, cluster: bytes = CLUSTER, uuid: bytes = b"", activated: bool = False) -> None:
         self.cluster = cluster
         self.node = node
+        self.protocol = "raft"
         self.uuid = uuid or bytes([node]) * 16
         self.peers: dict[NodeId, bytes] = {}
         self.activated = activated

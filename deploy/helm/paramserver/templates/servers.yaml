@@ -43,6 +43,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: PARAMSERVER_MEMBERS, value: "{{ include "paramserver.members" . }}"}
             - {name: PARAMSERVER_SERVERS, value: "{{ include "paramserver.servers" . }}"}
+            {{- if ne (.Values.protocol | default "raft") "raft" }}
+            - {name: PARAMSERVER_PROTOCOL, value: {{ .Values.protocol | quote }}}
+            {{- end }}
             - {name: PARAMSERVER_DATA_DIR, value: /data/node}
             - {name: PARAMSERVER_LISTEN, value: "0.0.0.0:7101"}
             - {name: PARAMSERVER_PEER_LISTEN, value: "0.0.0.0:7102"}

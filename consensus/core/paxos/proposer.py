@@ -1,0 +1,214 @@
+"""A Paxos proposer in phase 1: it collects promises, recovers the best log among them, and then leads.
+
+Invariant: it leads only when a quorum of its log's configuration has promised its ballot, and none of those promises
+names a better log than its own (X2 recover-before-leading). Fetched entries can change the configuration, so the
+promises are counted again after each of them.
+
+The pre-vote is shared with Raft. It only chooses which replica proposes, and safety does not depend on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from paramserver.consensus.core.interface import (
+    AnyMessage,
+    Prepare,
+    Promise,
+    Randomness,
+    ReplicaId,
+    Role,
+    Suffix,
+    VoteRequest,
+    VoteResponse,
+)
+from paramserver.consensus.core.paxos.ballot import next_ballot, rank
+from paramserver.consensus.core.paxos.recovery import Recovery
+from paramserver.consensus.core.quorum import has_quorum
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.election import Election
+from paramserver.consensus.core.replica.state import ReplicaState
+
+STALL_TIMEOUTS = 10
+"""A recovery without progress for this many election timeouts is abandoned. The proposer then waits equally long, so
+that it does not keep the others from trying."""
+
+
+class Proposer(Election):
+    def __init__(
+        self,
+        state: ReplicaState,
+        durability: Durability,
+        commit: Commit,
+        random: Randomness,
+        on_role: Callable[[], None],
+        leadership_confirmed: Callable[[], bool],
+        may_lead: Callable[[], bool],
+    ) -> None:
+        super().__init__(state, durability, random, on_role, leadership_confirmed, may_lead)
+        self._commit = commit
+        self._promises: dict[ReplicaId, Promise] = {}
+        self._recovery: Recovery | None = None
+        self._prepared_ms = 0
+        """Time since the last `Prepare` was sent."""
+        self._deferred_ms: int | None = None
+        """Time since this replica first refused a pre-vote for its older log. None: it has not since it last heard
+        from a leader or a proposer."""
+        self._proposer_alive = False
+        """It promised another replica's ballot, and its timer has not expired since that replica's last `Prepare`."""
+
+    def is_foreign(self, message: AnyMessage) -> bool:
+        return isinstance(message, VoteRequest | VoteResponse) and not message.pre
+
+    def tick(self, elapsed_ms: int) -> None:
+        if self._deferred_ms is not None:
+            self._deferred_ms += elapsed_ms
+        if self._state.role is Role.CANDIDATE:
+            self._tick_candidate(elapsed_ms)
+        super().tick(elapsed_ms)
+
+    # --- which replica proposes -------------------------------------------------------------------------------------
+
+    def _supports(self, request: VoteRequest) -> bool:
+        """A proposer with an older log must fetch entries, so this replica first tries to lead itself."""
+        state = self._state
+        if self._up_to_date(request):
+            return True
+        if self._proposer_alive or state.role is Role.CANDIDATE:
+            return False
+        if self._deferred_ms is None:
+            self._deferred_ms = 0
+            if state.config.recover_after_ms and state.role is not Role.LEADER:
+                self._retry_soon(self._hint_ms(request.sender))
+        return self._deferred_ms >= state.config.recover_after_ms
+
+    def retry_refused_pre_vote(self) -> None:
+        """An acceptor that refused an older log grants it after `recover_after_ms`."""
+        if self._state.role is Role.PRE_CANDIDATE:
+            self._deadline_ms = min(self._deadline_ms, self._elapsed_ms + self._state.config.election_timeout_ms)
+        super().retry_refused_pre_vote()
+
+    def promised(self) -> None:
+        """This replica's acceptor granted a `Prepare`: wait for that proposer."""
+        if not self._state.leader:
+            self._proposer_alive, self._deferred_ms = True, None
+            self._restart_timer()
+
+    def on_leader_message(self, leader: ReplicaId, *, lately: bool) -> None:
+        self._proposer_alive, self._deferred_ms = False, None
+        super().on_leader_message(leader, lately=lately)
+
+    def campaign(self) -> None:
+        self._proposer_alive = False
+        if self._state.role is Role.CANDIDATE:
+            self.become_follower(self._state.term, 0)  # Otherwise it would stay one if it may not campaign any more.
+        super().campaign()
+
+    # --- prepare ----------------------------------------------------------------------------------------------------
+
+    def _next_term(self) -> int:
+        return next_ballot(self._state.term, self._state.me)
+
+    def _solicit(self) -> None:
+        self._promises, self._recovery, self._deferred_ms = {}, None, None
+        self._prepare()
+
+    def _prepare(self) -> None:
+        state = self._state
+        self._prepared_ms = 0
+        donor = () if self._recovery is None else (self._recovery.promise.sender,)
+        for acceptor in dict.fromkeys((*state.membership.voters, *donor)):
+            if acceptor != state.me:
+                self._durability.send_durable(
+                    Prepare(
+                        sender=state.me,
+                        to=acceptor,
+                        term=state.term,
+                        incarnation=state.incarnation,
+                        transfer=self._transferred,
+                    )
+                )
+
+    def _tick_candidate(self, elapsed_ms: int) -> None:
+        config, recovery = self._state.config, self._recovery
+        self._prepared_ms += elapsed_ms
+        if self._prepared_ms >= config.heartbeat_ms and self._durability.synced():
+            self._prepare()
+        if recovery is None:
+            return
+        recovery.tick(elapsed_ms)
+        limit_ms = STALL_TIMEOUTS * config.election_timeout_ms
+        if recovery.stalled_ms < limit_ms:
+            recovery.send_due()
+        else:
+            self._state.drop("recovery_stalled")
+            self.become_follower(self._state.term, 0)
+            self._deadline_ms += limit_ms
+
+    def handle_promise(self, promise: Promise) -> None:
+        if self._state.role is not Role.CANDIDATE:
+            self._state.drop("stale_vote")
+            return
+        recovery = self._recovery
+        if recovery is not None and promise.sender == recovery.promise.sender:
+            if promise.granted and recovery.is_source(promise):
+                self._restart_timer()  # The timer expires only if the donor falls silent.
+                if promise.sending_snapshot:
+                    recovery.stalled_ms = 0
+            else:
+                self._recovery = None
+        if promise.granted:
+            self._promises[promise.sender] = promise
+            self._votes_received.add(promise.sender)
+        else:
+            self._promises.pop(promise.sender, None)
+            self._votes_received.discard(promise.sender)
+            self._refused.add(promise.sender)
+        self._decide()
+
+    # --- recover ----------------------------------------------------------------------------------------------------
+
+    def _quorum_granted(self) -> None:
+        if self._recovered():
+            self._lead()
+        elif self._recovery is None:
+            self._recovery = Recovery(self._state, self._durability, self._commit, self._best_promise())
+            self._recovery.send_due()
+
+    def _recovered(self) -> bool:
+        """Whether a quorum has promised logs that are no better than this one. Then it holds every chosen entry."""
+        own = rank(self._state.log)
+        ahead = {acceptor for acceptor, promise in self._promises.items() if rank(promise) > own}
+        return has_quorum(self._state.membership.configuration, self._votes_received - ahead)
+
+    def _best_promise(self) -> Promise:
+        return max(self._promises.values(), key=rank)
+
+    def _lead(self) -> None:
+        self._recovery = None
+        if self._may_lead():
+            self._become_leader()
+        else:
+            self.become_follower(self._state.term, 0)
+
+    def handle_suffix(self, suffix: Suffix) -> None:
+        recovery = self._recovery
+        if self._state.role is not Role.CANDIDATE or recovery is None or not recovery.is_source(suffix):
+            self._state.drop("stale_suffix")
+            return
+        recovery.handle_suffix(suffix)
+        self._log_changed(recovery)
+
+    def snapshot_taken(self) -> None:
+        """An acceptor's snapshot has arrived, and the log covers it."""
+        if self._state.role is Role.CANDIDATE and self._recovery is not None:
+            self._recovery.matched(self._commit.index)
+            self._log_changed(self._recovery)
+
+    def _log_changed(self, recovery: Recovery) -> None:
+        if rank(self._state.log) >= rank(recovery.promise):
+            self._recovery = None
+        self._decide()
+        if self._state.role is Role.CANDIDATE and self._recovery is not None:
+            self._recovery.send_due()

@@ -1,0 +1,89 @@
+"""A proposer copies the log of one acceptor, the donor.
+
+One request is outstanding at a time, and is repeated with exponential backoff. Invariants: entries keep the ballot in
+which they were first proposed, and come only from the log that the donor's promise described (X3 one-donor). The
+proposer's log changes exactly as a follower's would, so a crash at any point leaves a valid log.
+"""
+
+from __future__ import annotations
+
+from paramserver.consensus.core.interface import Fetch, Promise, Suffix
+from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.durability import Durability
+from paramserver.consensus.core.replica.state import ReplicaState
+
+
+class Recovery:
+    __slots__ = (
+        "_commit",
+        "_durability",
+        "_index",
+        "_matched",
+        "_retry_ms",
+        "_state",
+        "_wait_ms",
+        "promise",
+        "stalled_ms",
+    )
+
+    def __init__(self, state: ReplicaState, durability: Durability, commit: Commit, promise: Promise) -> None:
+        self._state = state
+        self._durability = durability
+        self._commit = commit
+        self.promise = promise
+        """The donor's."""
+        self._matched = False
+        self._move_to(state.log.last_index)
+
+    def _move_to(self, index: int) -> None:
+        self._index = index
+        """The logs are equal up to here if `_matched`, and otherwise at most up to here."""
+        self.stalled_ms = 0
+        """Time since the last progress."""
+        self._wait_ms = 0
+        self._retry_ms = self._state.config.nudge_ms
+
+    def is_source(self, message: Promise | Suffix) -> bool:
+        """Whether the message is from the donor's incarnation that promised. A restart can leave another log."""
+        return (message.sender, message.incarnation) == (self.promise.sender, self.promise.incarnation)
+
+    def tick(self, elapsed_ms: int) -> None:
+        self.stalled_ms += elapsed_ms
+        self._wait_ms -= elapsed_ms
+
+    def send_due(self) -> None:
+        """Request the next entries, unless a request is outstanding or the disk lags."""
+        state, log = self._state, self._state.log
+        if self._wait_ms > 0 or log.bytes_above(log.flushed) >= state.config.inflight_bytes_max:
+            return
+        self._wait_ms = self._retry_ms
+        self._retry_ms = min(2 * self._retry_ms, 4 * state.config.election_timeout_ms)
+        # Committed entries are in the donor's log too, and only those can be compacted here.
+        self._index = max(self._index, self._commit.index)
+        self._durability.send(
+            Fetch(
+                sender=state.me,
+                to=self.promise.sender,
+                term=state.term,
+                incarnation=state.incarnation,
+                previous_index=self._index,
+                previous_term=log.term(self._index) or 0,
+            )
+        )
+
+    def handle_suffix(self, suffix: Suffix) -> None:
+        """A duplicate moves nothing, so it causes no further request."""
+        log, previous = self._state.log, suffix.previous_index
+        if log.term(previous) == suffix.previous_term:
+            end = previous + len(suffix.entries)
+            log.merge(suffix.entries, commit_index=self._commit.index)
+            self._commit.advance_to(min(suffix.commit, end))
+            self.matched(end)
+        elif not self._matched and (index := log.last_up_to(previous, suffix.previous_term)) < self._index:
+            self._move_to(index)
+
+    def matched(self, index: int) -> None:
+        """This log equals the donor's up to `index`."""
+        if not self._matched or index > self._index:
+            self._matched = True
+            self._move_to(index)
