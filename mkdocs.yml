@@ -75,6 +75,7 @@ nav:
       - concepts.md
       - guide/consistency.md
       - operate/durability.md
+      - operate/protocol.md
       - faults.md
       - Benchmarks:
           - benchmarks.md
@@ -138,6 +139,7 @@ nav:
       - internals/flow-control.md
       - internals/reads.md
       - internals/membership.md
+      - internals/paxos.md
       - internals/placement.md
       - internals/divergence.md
       - internals/rounds.md

@@ -165,6 +165,7 @@ class NodeSnapshot:
     disk_full: bool = False
     zone: str = ""
     kernels: str = "numpy"
+    protocol: str = "raft"
 
     def group(self, group: int) -> GroupSnapshot | None:
         return next((one for one in self.groups if one.group == group), None)
@@ -370,6 +371,7 @@ def _node(message: paramserver_pb2.NodeStatus) -> NodeSnapshot:
         state=message.state or "serving",
         disk_full=message.disk_full,
         zone=message.zone,
+        protocol=message.protocol or "raft",
     )
 
 

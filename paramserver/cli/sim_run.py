@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from paramserver.cli import blas, codes, flags
 from paramserver.cli.flags import Flag
+from paramserver.cli.protocol import PROTOCOL
 from paramserver.cli.text import escape
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ FLAGS = (
     Flag("--seeds", "seeds to run, from A up to but excluding B", seed_range, metavar="A:B", required=True),
     Flag("--nodes", "number of nodes [chosen by the seed]", flags.integer(1, NODES_MAX)),
     Flag("--kind", "what to simulate: " + ", ".join(KINDS), flags.choice(*KINDS), "all"),
+    PROTOCOL,
     Flag("--jobs", "number of parallel processes", flags.integer(1, JOBS_MAX), 1),
     Flag("--no-shrink", "do not shrink failing cases"),
     Flag("--json", "print only one JSON object to standard output"),
@@ -66,13 +68,18 @@ def run(values: flags.Values, problems: list[str]) -> int:
     kind = "" if values["kind"] == "all" else values["kind"]
     progress = Progress(len(values["seeds"]))
     totals, wall_s, interrupted = campaign.campaign(
-        values["seeds"], kind=kind, nodes=values["nodes"], jobs=values["jobs"], progress=progress.show
+        values["seeds"],
+        kind=kind,
+        nodes=values["nodes"],
+        jobs=values["jobs"],
+        protocol=values["protocol"],
+        progress=progress.show,
     )
     progress.end(totals, interrupted)
     if not interrupted and not values["no_shrink"]:
-        interrupted = _explain(totals, kind, values["nodes"])
+        interrupted = _explain(totals, kind, values["nodes"], values["protocol"])
     if not values["json"]:
-        _show(totals, wall_s)
+        _show(totals, wall_s, values["protocol"])
     print(json.dumps(totals.as_json(wall_s)))
     if totals.failed:
         return codes.CHECK_FAILED
@@ -106,21 +113,21 @@ def _say(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def _explain(totals: Totals, kind: str, nodes: int | None) -> bool:
+def _explain(totals: Totals, kind: str, nodes: int | None, protocol: str) -> bool:
     """Show the first failing seeds, shrunk. True when interrupted."""
     from paramserver.lab.simulation import campaign
 
     try:
         for report in sorted(totals.failed, key=lambda failed: failed.seed)[:FAILURES_SHOWN]:
             _say(f"seed {report.seed}: searching for a smaller case with the same failure")
-            shrunk = campaign.shrink_one(report.seed, report, kind=kind, nodes=nodes)
+            shrunk = campaign.shrink_one(report.seed, report, kind=kind, nodes=nodes, protocol=protocol)
             _say(f"{shrunk.report.text()}\n\nafter {shrunk.runs} runs, shrunk to:\n{shrunk.case.describe()}")
     except KeyboardInterrupt:
         return True
     return False
 
 
-def _show(totals: Totals, wall_s: float) -> None:
+def _show(totals: Totals, wall_s: float, protocol: str) -> None:
     seconds = totals.simulated_ms / 1000
     print(
         f"{totals.seeds} seeds in {wall_s:.1f} s: {totals.events} events, {totals.operations_checked} responses checked"
@@ -130,4 +137,5 @@ def _show(totals: Totals, wall_s: float) -> None:
         print(f"  {count:8}  {name}")
     if totals.failed:
         print("failed: " + " ".join(str(seed) for seed in sorted(report.seed for report in totals.failed)))
-        print("run paramserver sim replay SEED to reproduce a failure")
+        flag = "" if protocol == PROTOCOL.default else f" --protocol {protocol}"
+        print(f"run paramserver sim replay SEED{flag} to reproduce a failure")

@@ -98,8 +98,9 @@ def lines(
     from paramserver.admin import status
 
     nodes = status.reached(answers)
-    out = [f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown", ""]
     node_head = ("node", "address", "state", "incarnation", "version", "kernels")
+    out = [f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
+    out += [f"protocol {escape(one)}" for one in sorted({node.protocol for node in nodes})] + [""]
     out += table(node_head, [*(_node(answer, view) for answer in answers), *_removed(answers, view)], width)
     out += _loads(nodes, width)
     leaders = status.leaders(answers)

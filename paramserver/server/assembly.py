@@ -252,6 +252,7 @@ class Assembly:
             self._unary,
             term=term,
             cluster=self._identity.cluster,
+            protocol=self._identity.protocol,
             nodes=lambda: {**self._members(), **self.catalogue.nodes},
             own_status=self.admin.status,
             own_order=self._orders.order,

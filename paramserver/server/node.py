@@ -179,6 +179,7 @@ class Node:
                 version=version(),
                 durability=config.durability,
                 zone=config.zone,
+                protocol=config.protocol,
             ),
             addresses={**config.members, config.node: config.address},
             layout=layout(config.members, config.groups),

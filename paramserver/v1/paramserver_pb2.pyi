@@ -3833,6 +3833,7 @@ class NodeStatus(google.protobuf.message.Message):
     DISK_FULL_FIELD_NUMBER: builtins.int
     DIRECTORY_FIELD_NUMBER: builtins.int
     ZONE_FIELD_NUMBER: builtins.int
+    PROTOCOL_FIELD_NUMBER: builtins.int
     PROGRESS_FIELD_NUMBER: builtins.int
     INCIDENTS_FIELD_NUMBER: builtins.int
     USES_FIELD_NUMBER: builtins.int
@@ -3852,6 +3853,8 @@ class NodeStatus(google.protobuf.message.Message):
     """version of what it knows of nodes and members"""
     zone: builtins.str
     """the label this node was started with; empty: none"""
+    protocol: builtins.str
+    """raft or paxos; empty: raft, from a release without Paxos"""
     kernels: builtins.str
     """numpy, or the C extension's instruction set; empty from older servers"""
     @property
@@ -3899,13 +3902,14 @@ class NodeStatus(google.protobuf.message.Message):
         disk_full: builtins.bool = ...,
         directory: builtins.int = ...,
         zone: builtins.str = ...,
+        protocol: builtins.str = ...,
         progress: collections.abc.Iterable[global___ModelProgress] | None = ...,
         incidents: collections.abc.Iterable[global___Incident] | None = ...,
         uses: collections.abc.Iterable[global___ModelUse] | None = ...,
         commits: collections.abc.Iterable[global___CommitTimes] | None = ...,
         kernels: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "protocol", b"protocol", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 

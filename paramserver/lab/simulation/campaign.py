@@ -26,7 +26,9 @@ import paramserver.lab.simulation.locks as locks
 import paramserver.lab.simulation.recipe as recipe
 import paramserver.lab.simulation.system as system
 import paramserver.lab.simulation.training as training
+from paramserver.consensus.core.protocols import PAXOS, RAFT
 from paramserver.consensus.simulation.case import Case
+from paramserver.consensus.simulation.paxos import on_paxos
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.shrink import Shrunk, shrink
 from paramserver.wire.spec import Mode
@@ -46,7 +48,7 @@ def kind_of(seed: int, wanted: str = "") -> str:
     return wanted or OF_SIXTEEN[seed % len(OF_SIXTEEN)]
 
 
-def draw_case(seed: int, *, kind: str = "", nodes: int | None = None) -> Case:
+def draw_case(seed: int, *, kind: str = "", nodes: int | None = None, protocol: str = RAFT) -> Case:
     draw = {
         LEDGER: ledgers.draw_case,
         CHURN: churn.draw_churn_case,
@@ -59,7 +61,8 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None) -> Case:
         RECIPE: system.draw_system_case,
         LOCKS: system.draw_system_case,
     }
-    return draw[kind_of(seed, kind)](seed, nodes=nodes)
+    case = draw[kind_of(seed, kind)](seed, nodes=nodes)
+    return on_paxos(case) if protocol == PAXOS else case
 
 
 def run_case(case: Case, *, kind: str = "") -> Report:
@@ -92,15 +95,15 @@ def quiet() -> Iterator[None]:
             logger.setLevel(level)
 
 
-def run_one(seed: int, *, kind: str = "", nodes: int | None = None) -> Report:
+def run_one(seed: int, *, kind: str = "", nodes: int | None = None, protocol: str = RAFT) -> Report:
     with quiet():
-        return run_case(draw_case(seed, kind=kind, nodes=nodes), kind=kind)
+        return run_case(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), kind=kind)
 
 
-def shrink_one(seed: int, report: Report, *, kind: str = "", nodes: int | None = None) -> Shrunk:
+def shrink_one(seed: int, report: Report, *, kind: str = "", nodes: int | None = None, protocol: str = RAFT) -> Shrunk:
     """The smallest case found that fails as `report` did."""
     with quiet():
-        return shrink(draw_case(seed, kind=kind, nodes=nodes), report, partial(run_case, kind=kind))
+        return shrink(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), report, partial(run_case, kind=kind))
 
 
 @dataclass(slots=True)
@@ -149,9 +152,11 @@ def _begin_worker() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
-def reports(seeds: Sequence[int], *, kind: str = "", nodes: int | None = None, jobs: int = 1) -> Iterator[Report]:
+def reports(
+    seeds: Sequence[int], *, kind: str = "", nodes: int | None = None, jobs: int = 1, protocol: str = RAFT
+) -> Iterator[Report]:
     """Of each seed, as they come."""
-    run = partial(run_one, kind=kind, nodes=nodes)
+    run = partial(run_one, kind=kind, nodes=nodes, protocol=protocol)
     if jobs == 1:
         yield from map(run, seeds)
         return
@@ -165,12 +170,13 @@ def campaign(
     kind: str = "",
     nodes: int | None = None,
     jobs: int = 1,
+    protocol: str = RAFT,
     progress: Callable[[Totals, Report], None] | None = None,
 ) -> tuple[Totals, float, bool]:
     """(what it came to, seconds it took, whether it was interrupted)."""
     totals, started, interrupted = Totals(), time.monotonic(), False
     try:
-        for report in reports(seeds, kind=kind, nodes=nodes, jobs=jobs):
+        for report in reports(seeds, kind=kind, nodes=nodes, jobs=jobs, protocol=protocol):
             totals.add(report, kind=kind)
             if progress is not None:
                 progress(totals, report)

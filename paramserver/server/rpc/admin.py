@@ -14,6 +14,7 @@ import grpc
 from paramserver.consensus.core.configuration import encode_configuration, next_replica_of
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Status
+from paramserver.consensus.core.protocols import RAFT
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.protos import from_lease, from_shard
 from paramserver.server.catalogue.state import Model
@@ -44,6 +45,7 @@ class Identity:
     version: str
     durability: str
     zone: str = ""
+    protocol: str = RAFT
 
 
 class AdminService:
@@ -123,6 +125,7 @@ class AdminService:
             disk_full=self._disk_full(),
             directory=self._groups.directory,
             zone=me.zone,
+            protocol=me.protocol,
         )
         if request.picture:
             self._picture(status)

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
+from paramserver.consensus.core.protocols import RAFT
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import Placement
@@ -43,11 +44,13 @@ class GrpcNodeClient:
         nodes: Callable[[], dict[NodeId, Node]],
         own_status: Callable[[pb.StatusRequest], Awaitable[pb.NodeStatus]],
         own_order: Callable[[pb.OrderRequest], Awaitable[pb.OrderResponse]],
+        protocol: str = RAFT,
     ) -> None:
         self._groups = groups
         self._unary = unary
         self._term = term
         self._cluster = cluster
+        self._protocol = protocol
         self._nodes = nodes
         self._own_status = own_status
         self._own_order = own_order
@@ -112,6 +115,12 @@ class GrpcNodeClient:
                 field="address",
                 hint="start it first: paramserver server --node N --join HOST:PORT --members ... --data-dir DIR",
             ) from None
+        if (protocol := found.protocol or RAFT) != self._protocol:
+            raise Refusal(
+                Reason.WRONG_CLUSTER,
+                f"the server at {address} runs {protocol}, but this cluster runs {self._protocol}",
+                hint=f"start it with --protocol {self._protocol}, on a version that has this flag",
+            )
         return UnregisteredNode(found.node, found.node_uuid, found.cluster, found.address, found.state == WAITING)
 
     async def _ask(self, node: Node) -> pb.NodeStatus | None:
