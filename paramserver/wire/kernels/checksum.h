@@ -23,16 +23,18 @@ __attribute__((target("avx2,pclmul"))) static inline void crc_fold(Crc *crc, con
     __m128i lanes[4];
     memcpy(lanes, crc->words, sizeof lanes);
     for (const char *next = piece; bytes >= 64; bytes -= 64) {
+        __builtin_prefetch((const void *)((uintptr_t)next + 2048)); /* keeps memory busy during the multiplications */
         for (int i = 0; i < 4; i++, next += 16) {
-            __m128i low = _mm_clmulepi64_si128(lanes[i], powers, 0x00), high = _mm_clmulepi64_si128(lanes[i], powers, 0x11);
+            __m128i low = _mm_clmulepi64_si128(lanes[i], powers, 0x00);
+            __m128i high = _mm_clmulepi64_si128(lanes[i], powers, 0x11);
             lanes[i] = low ^ high ^ _mm_loadu_si128((const __m128i_u *)next);
         }
     }
     memcpy(crc->words, lanes, sizeof lanes);
 }
 
-/* `data` and `bytes` describe all pieces together. */
-__attribute__((target("sse4.2"))) static inline PyObject *crc_result(const Crc *crc, const void *data, Py_ssize_t bytes) {
+/* `data` and `bytes` describe all pieces together. Call it only if `has_crc`. */
+TARGET_AVX2 static inline PyObject *crc_result(const Crc *crc, const void *data, Py_ssize_t bytes) {
     uint32_t value = 0;
     for (int i = 0; i < 16; i++) value = _mm_crc32_u32(value, crc->words[i]);
     for (Py_ssize_t i = bytes - bytes % 64; i < bytes; i++) value = _mm_crc32_u8(value, ((const uint8_t *)data)[i]);

@@ -1,4 +1,5 @@
 /* The optimizers of optimizers/, each in one pass over memory. Every line rounds as its NumPy reference does. */
+#include "checksum.h"
 #include "values.h"
 
 /* The first numbers are common to all optimizers. */
@@ -10,6 +11,7 @@ typedef struct {
     const f32 *weights, *slots[SLOTS_MAX];
     f32 *out, *slots_out[SLOTS_MAX];
     float numbers[NUMBERS_MAX];
+    Crc *crc;
 } Update;
 
 /* A tile of gradient / count + decay * weights, as `mean` in interface.py. */
@@ -27,73 +29,65 @@ INLINE const f32 *mean(const Update *u, Py_ssize_t start, Py_ssize_t n, f32 *scr
     return g;
 }
 
-VECTORIZED(void, sgd, (Update u), (u)) {
-    float scratch[TILE], rate = u.numbers[RATE];
-    TILES(at, n, u.elements) {
-        const f32 *g = mean(&u, at, n, scratch);
-        EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - g[i] * rate);
+/* OPTIMIZER(name) { body } defines the loop `name`. The body updates `n` elements from `at` on with the gradient `g`. */
+#define OPTIMIZER(name)                                                                                                \
+    INLINE void name##_tile(Update u, const f32 *g, Py_ssize_t at, Py_ssize_t n);                                      \
+    VECTORIZED(void, name, (Update u), (u)) {                                                                          \
+        float scratch[TILE];                                                                                           \
+        TILES(at, n, u.elements) {                                                                                     \
+            name##_tile(u, mean(&u, at, n, scratch), at, n);                                                           \
+            if (u.crc) crc_fold(u.crc, u.out + at, 4 * n);                                                             \
+        }                                                                                                              \
+    }                                                                                                                  \
+    INLINE void name##_tile(Update u, const f32 *g, Py_ssize_t at, Py_ssize_t n)
+
+OPTIMIZER(sgd) { EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - g[i] * u.numbers[RATE]); }
+
+OPTIMIZER(momentum) {
+    float rate = u.numbers[RATE], momentum = u.numbers[OWN], nesterov = u.numbers[OWN + 1];
+    EACH(i, n) {
+        float velocity = u.slots[0][at + i] * momentum + g[i], ahead = g[i] + velocity * momentum;
+        u.out[at + i] = canonical(u.weights[at + i] - (nesterov != 0 ? ahead : velocity) * rate);
+        u.slots_out[0][at + i] = canonical(velocity);
     }
 }
 
-VECTORIZED(void, momentum, (Update u), (u)) {
-    float scratch[TILE], rate = u.numbers[RATE], momentum = u.numbers[OWN], nesterov = u.numbers[OWN + 1];
-    TILES(at, n, u.elements) {
-        const f32 *g = mean(&u, at, n, scratch);
-        EACH(i, n) {
-            float velocity = u.slots[0][at + i] * momentum + g[i], ahead = g[i] + velocity * momentum;
-            u.out[at + i] = canonical(u.weights[at + i] - (nesterov != 0 ? ahead : velocity) * rate);
-            u.slots_out[0][at + i] = canonical(velocity);
-        }
+OPTIMIZER(adam) {
+    float stride = u.numbers[RATE], keep1 = u.numbers[OWN], beta2 = u.numbers[OWN + 1], keep2 = u.numbers[OWN + 2];
+    float correction = u.numbers[OWN + 3], epsilon = u.numbers[OWN + 4], kept = u.numbers[OWN + 5];
+    EACH(i, n) {
+        float first = u.slots[0][at + i] + (g[i] - u.slots[0][at + i]) * keep1;
+        float second = u.slots[1][at + i] * beta2 + g[i] * g[i] * keep2;
+        float step = first / (sqrtf(second) / correction + epsilon) * stride;
+        u.out[at + i] = canonical(u.weights[at + i] * kept - step);
+        u.slots_out[0][at + i] = canonical(first);
+        u.slots_out[1][at + i] = canonical(second);
     }
 }
 
-VECTORIZED(void, adam, (Update u), (u)) {
-    const float *own = u.numbers + OWN;
-    float scratch[TILE], stride = u.numbers[RATE];
-    float keep1 = own[0], beta2 = own[1], keep2 = own[2], correction = own[3], epsilon = own[4], kept = own[5];
-    TILES(at, n, u.elements) {
-        const f32 *g = mean(&u, at, n, scratch);
-        EACH(i, n) {
-            float first = u.slots[0][at + i] + (g[i] - u.slots[0][at + i]) * keep1;
-            float second = u.slots[1][at + i] * beta2 + g[i] * g[i] * keep2;
-            float step = first / (sqrtf(second) / correction + epsilon) * stride;
-            u.out[at + i] = canonical(u.weights[at + i] * kept - step);
-            u.slots_out[0][at + i] = canonical(first);
-            u.slots_out[1][at + i] = canonical(second);
-        }
+OPTIMIZER(adagrad) {
+    float stride = u.numbers[RATE], initial = u.numbers[OWN], epsilon = u.numbers[OWN + 1];
+    EACH(i, n) {
+        float squares = u.slots[0][at + i] + g[i] * g[i];
+        u.out[at + i] = canonical(u.weights[at + i] - g[i] / (sqrtf(squares + initial) + epsilon) * stride);
+        u.slots_out[0][at + i] = canonical(squares);
     }
 }
 
-VECTORIZED(void, adagrad, (Update u), (u)) {
-    float scratch[TILE], stride = u.numbers[RATE], initial = u.numbers[OWN], epsilon = u.numbers[OWN + 1];
-    TILES(at, n, u.elements) {
-        const f32 *g = mean(&u, at, n, scratch);
-        EACH(i, n) {
-            float squares = u.slots[0][at + i] + g[i] * g[i];
-            u.out[at + i] = canonical(u.weights[at + i] - g[i] / (sqrtf(squares + initial) + epsilon) * stride);
-            u.slots_out[0][at + i] = canonical(squares);
-        }
+OPTIMIZER(rmsprop) {
+    float rate = u.numbers[RATE], alpha = u.numbers[OWN], share = u.numbers[OWN + 1];
+    float epsilon = u.numbers[OWN + 2], momentum = u.numbers[OWN + 3], step[TILE];
+    EACH(i, n) {
+        float average = u.slots[0][at + i] * alpha + g[i] * g[i] * share;
+        step[i] = g[i] / (sqrtf(average) + epsilon);
+        u.slots_out[0][at + i] = canonical(average);
     }
-}
-
-VECTORIZED(void, rmsprop, (Update u), (u)) {
-    const float *own = u.numbers + OWN;
-    float scratch[TILE], step[TILE], rate = u.numbers[RATE];
-    float alpha = own[0], share = own[1], epsilon = own[2], momentum = own[3];
-    TILES(at, n, u.elements) {
-        const f32 *g = mean(&u, at, n, scratch);
-        EACH(i, n) {
-            float average = u.slots[0][at + i] * alpha + g[i] * g[i] * share;
-            step[i] = g[i] / (sqrtf(average) + epsilon);
-            u.slots_out[0][at + i] = canonical(average);
-        }
-        if (momentum != 0) {
-            EACH(i, n) u.slots_out[1][at + i] = step[i] = canonical(u.slots[1][at + i] * momentum + step[i]);
-        } else if (u.slots_out[1] != u.slots[1]) {
-            memmove(u.slots_out[1] + at, u.slots[1] + at, n * sizeof(f32));
-        }
-        EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - step[i] * rate);
+    if (momentum != 0) {
+        EACH(i, n) u.slots_out[1][at + i] = step[i] = canonical(u.slots[1][at + i] * momentum + step[i]);
+    } else if (u.slots_out[1] != u.slots[1]) {
+        memmove(u.slots_out[1] + at, u.slots[1] + at, n * sizeof(f32));
     }
+    EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - step[i] * rate);
 }
 
 static const struct {
@@ -110,19 +104,20 @@ static const struct {
 
 static PyObject *update(PyObject *module, PyObject *args) {
     const char *name;
-    int codec;
+    int codec, checksum;
     PyObject *numbers, *gradient, *weights, *slots, *out, *slots_out;
-    if (!PyArg_ParseTuple(args, "sO!iOOO!OO!", &name, &PyTuple_Type, &numbers, &codec, &gradient, &weights,
-                          &PyTuple_Type, &slots, &out, &PyTuple_Type, &slots_out))
+    if (!PyArg_ParseTuple(args, "sO!iOOO!OO!p", &name, &PyTuple_Type, &numbers, &codec, &gradient, &weights,
+                          &PyTuple_Type, &slots, &out, &PyTuple_Type, &slots_out, &checksum))
         return NULL;
     size_t kind = 0;
     while (strcmp(name, OPTIMIZERS[kind].name))
         if (++kind == sizeof OPTIMIZERS / sizeof *OPTIMIZERS) return PyErr_Format(PyExc_ValueError, "no loop %s", name);
     Py_ssize_t slot_count = OPTIMIZERS[kind].slots, number_count = OPTIMIZERS[kind].numbers;
-    if (PyTuple_Size(numbers) != number_count || PyTuple_Size(slots) < slot_count || PyTuple_Size(slots_out) < slot_count)
+    if (PyTuple_Size(numbers) != number_count || Py_MIN(PyTuple_Size(slots), PyTuple_Size(slots_out)) < slot_count)
         return PyErr_Format(PyExc_ValueError, "%s needs %zd numbers and %zd slots", name, number_count, slot_count);
 
-    Update u = {.elements = ANY};
+    Crc crc = CRC_START;
+    Update u = {.elements = ANY, .crc = checksum && has_crc() ? &crc : NULL};
     for (Py_ssize_t i = 0; i < number_count; i++) {
         u.numbers[i] = (float)PyFloat_AsDouble(PyTuple_GetItem(numbers, i));
         if (PyErr_Occurred()) return NULL;
@@ -137,10 +132,11 @@ static PyObject *update(PyObject *module, PyObject *args) {
     }
     if (held.failed) return NULL;
     WITHOUT_GIL(4 * u.elements, OPTIMIZERS[kind].loop(u));
-    Py_RETURN_NONE;
+    return u.crc ? crc_result(u.crc, u.out, 4 * u.elements) : Py_NewRef(Py_None);
 }
 
 PyMethodDef optimizers_methods[] = {
-    {"update", update, METH_VARARGS, "update(loop, numbers, codec, gradient, weights, slots, out, slots_out)"},
+    {"update", update, METH_VARARGS,
+     "update(loop, numbers, codec, gradient, weights, slots, out, slots_out, checksum) -> CRC32C of `out`, or None"},
     {NULL},
 };

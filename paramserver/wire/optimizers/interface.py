@@ -37,6 +37,13 @@ State: TypeAlias = tuple[tuple[Flat, ...], tuple[float, ...]]
 """What an optimizer keeps of a block: its slots, its scalars."""
 
 
+@dataclass(slots=True)
+class Checksum:
+    """Receives the CRC32C of the new weights if the update computes it in passing. Otherwise it stays None."""
+
+    crc: int | None = None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Update:
     """One update of a block of n elements.
@@ -57,6 +64,7 @@ class Update:
     out: Flat
     slots_out: tuple[Flat, ...]
     learning_rate: float | None = None
+    checksum: Checksum | None = None
 
     def gradient_part(self, part: slice, scratch: Flat) -> Flat:
         """Elements of the gradient: as they are, or decoded into `scratch`."""
@@ -200,7 +208,9 @@ def fused(loop: str, update: Update, decay: np.float32, rate: np.float32, *numbe
     if not codecs.compiled(update.gradient, update.weights, update.out, *update.slots, *update.slots_out):
         return False
     arrays = (*codecs.raw(update.gradient), update.weights, update.slots, update.out, update.slots_out)
-    kernels.native.update(loop, (update.count, decay, rate, *numbers), *arrays)
+    crc = kernels.native.update(loop, (update.count, decay, rate, *numbers), *arrays, update.checksum is not None)
+    if update.checksum is not None:
+        update.checksum.crc = crc
     return True
 
 

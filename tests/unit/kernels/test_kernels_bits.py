@@ -12,7 +12,7 @@ from paramserver.wire import codecs, gradient_codecs, kernels
 from paramserver.wire.checksum import crc32c
 from paramserver.wire.codecs import SCHEMES, Codec
 from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
-from paramserver.wire.optimizers.interface import Update
+from paramserver.wire.optimizers.interface import Checksum, Update
 from paramserver.wire.spec import GradientCodec
 from tests.unit.kernels.inputs import cases, floats, placed, same_with_numpy, values
 
@@ -39,8 +39,10 @@ def test_optimizers(optimizer: OptimizerSpec) -> None:
             out=floats(draw, size),
             slots_out=slots if draw.integers(2) else tuple(floats(draw, size) for _ in slots),
             learning_rate=[None, 0.0, 0.3][draw.integers(3)],
+            checksum=(checksum := Checksum()),
         )
         scalars = optimizer.update(update)
+        assert checksum.crc == (crc32c(update.out.tobytes()) if kernels.in_use().startswith("avx") else None)
         return scalars, [one.tobytes() for one in (update.weights, update.out, *slots, *update.slots_out)]
 
     same_with_numpy(run)

@@ -35,7 +35,7 @@ def valid_calls(draw: np.random.Generator, size: int) -> list[tuple[str, list[An
     ]
     for loop, (numbers, slots) in LOOPS.items():
         states = [(memory(4 * size), tuple(memory(4 * size) for _ in range(slots))) for _ in range(2)]
-        calls.append(("update", [loop, tuple(draw.standard_normal(numbers)), *block(), *states[0], *states[1]]))
+        calls.append(("update", [loop, tuple(draw.standard_normal(numbers)), *block(), *states[0], *states[1], True]))
     return calls
 
 
