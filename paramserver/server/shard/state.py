@@ -27,7 +27,7 @@ from paramserver.wire.codecs import Codec
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, NO_NORM
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.optimizers import groups
-from paramserver.wire.optimizers.interface import Update
+from paramserver.wire.optimizers.interface import Checksum, Update
 from paramserver.wire.plan import decode_plan
 from paramserver.wire.protos import View
 from paramserver.wire.spec import Mode, NonFinite, Reduction
@@ -338,6 +338,7 @@ class Shard:
             out=out,
             slots_out=slots_out,
             learning_rate=self.info.steps.rate_at(command.step) if own is None else own,
+            checksum=(checksum := Checksum()),
         )
         if grouped is None:
             scalars = self._optimizer.update(update)
@@ -347,7 +348,7 @@ class Shard:
         if slots_out is not private.slots:
             self._release(index, private.slots)
         self.private[index] = Private(slots_out, (*scalars, *ticks), private.initial_epoch, private.parts)
-        return self._publish(index, out, crc32c(out.data.cast("B")))
+        return self._publish(index, out, crc32c(out.data.cast("B")) if checksum.crc is None else checksum.crc)
 
     def pass_over(self, index: int, norm: float | None = None) -> Published:
         """Raise the version for a skipped or empty step. Only the step's `norm` is stored, if the model keeps it."""
