@@ -139,7 +139,7 @@ class Receiver(Protocol):
     def received(self, node: NodeId, envelopes: Sequence[Envelope]) -> None: ...
 
     def connection(self, node: NodeId, *, closed: bool) -> None:
-        """The control connection to that node closed, or is open (again)."""
+        """The control connection to that node closed, or is open (again). A closure may be reported twice."""
 
 
 class Transport(Protocol):

@@ -2,7 +2,8 @@
 
 Owns one link to each peer, the listener, and whether a peer is connected. Invariants: a peer counts as connected while
 control connections are open in both directions; each change is reported once; if a peer has restarted, a break is
-reported first. Must not know: groups, what messages mean, who owns the gRPC server.
+reported first; a peer's last control message is always followed by the report of a break (C2 closed-connection). Must
+not know: groups, what messages mean, who owns the gRPC server.
 """
 
 from __future__ import annotations
@@ -89,6 +90,8 @@ class NodeTransport:
         """Number of open control connections from each peer to this node."""
         self._lives: dict[NodeId, int] = {}
         self._connected: set[NodeId] = set()
+        self._heard: set[NodeId] = set()
+        """Peers that sent a message since the last report about them."""
         self.service = PeerService(introductions=self.introductions, dropped=self.dropped)
         self._listener = FrameListener(
             node=folder.node,
@@ -104,7 +107,7 @@ class NodeTransport:
 
     def bind(self, receiver: Receiver) -> None:
         self._receiver = receiver
-        self._listener.receiver = receiver
+        self._listener.receiver = self
 
     def send(self, node: NodeId, channel: Channel, envelopes: Sequence[Envelope]) -> None:
         link = self._links.get(node)
@@ -237,6 +240,9 @@ class NodeTransport:
         if opened and node in self._links:
             self._links[node].peer_connected()
         self._update_connected(node)
+        if not self._streams[node] and node in self._heard:
+            # The outgoing connection closed first. A heartbeat that was read afterwards has revived a dead leader.
+            self.connection(node, closed=True)
 
     def _update_connected(self, node: NodeId) -> None:
         link = self._links.get(node)
@@ -249,5 +255,16 @@ class NodeTransport:
             self._connected.add(node)
         else:
             self._connected.discard(node)
+        self.connection(node, closed=not connected)
+
+    # --- Receiver of the listener -----------------------------------------------------------------------------------
+
+    def received(self, node: NodeId, envelopes: Sequence[Envelope]) -> None:
+        self._heard.add(node)
         if self._receiver is not None:
-            self._receiver.connection(node, closed=not connected)
+            self._receiver.received(node, envelopes)
+
+    def connection(self, node: NodeId, *, closed: bool) -> None:
+        self._heard.discard(node)
+        if self._receiver is not None:
+            self._receiver.connection(node, closed=closed)

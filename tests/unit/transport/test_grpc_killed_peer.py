@@ -6,7 +6,9 @@ import signal
 import sys
 from pathlib import Path
 
-from tests.unit.transport.network import End, Folder, addresses, until
+from paramserver.consensus.core.interface import Heartbeat
+from paramserver.consensus.transport.interface import Channel, Envelope
+from tests.unit.transport.network import End, Folder, addresses, ends, until
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -32,5 +34,21 @@ def test_a_killed_process_is_noticed_at_once() -> None:
                     pass
             await process.wait()
             await one.stop()
+
+    asyncio.run(main())
+
+
+def test_a_heartbeat_that_is_read_after_the_break_is_followed_by_another_report() -> None:
+    """A dead peer's two control connections close separately, and its last heartbeat may be read in between."""
+
+    async def main() -> None:
+        async with ends(2) as (one, two):
+            two.transport._listener.close()
+            await until(lambda: one.inbox.connections == [(2, False), (2, True)])
+            heartbeat = Heartbeat(sender=2, to=1, term=1, incarnation=1, commit=0, round=7)
+            two.transport.send(1, Channel.CONTROL, [Envelope(1, heartbeat)])
+            await until(lambda: one.inbox.rounds() == [7])
+            await two.abort()
+            await until(lambda: one.inbox.connections == [(2, False), (2, True), (2, True)], seconds=5)
 
     asyncio.run(main())
