@@ -183,6 +183,8 @@ class Watchers:
         """Requests for a description, and cancelled watches, that have not ended yet; in order."""
         self._broken: dict[int, str] = {}
         self._asking = asyncio.Lock()
+        self._lost = asyncio.Event()
+        """Set, and replaced, when the stream of a node that has announced something breaks."""
 
     def start(self) -> None:
         """Watch every node of the cluster as it is now, and no others. May be called again when that changed."""
@@ -216,10 +218,11 @@ class Watchers:
         request = pb.AnnouncementsRequest(cluster=self._cluster.identity, client=self._name)
         backoff = Backoff(WATCH_BACKOFF, budget=self._routes.retries)
         while True:
-            later_ms = 0
+            later_ms, announced = 0, False
             try:
                 async with contextlib.aclosing(self._network.announcements(node.address, request)) as announcements:
                     async for news in announcements:
+                        announced = True
                         backoff.reset()
                         self._broken.pop(node.node, None)
                         if news.directory:
@@ -236,7 +239,21 @@ class Watchers:
                     problem = f"it belongs to another cluster: {problem}"
             self._broken[node.node] = shown(problem)
             self._cluster.set_zone(node.address, "")  # on the next stream it names its zone again, if it has one
+            if announced:
+                self._lost.set()
+                self._lost = asyncio.Event()
+            await self._pause(backoff, later_ms)
+
+    async def _pause(self, backoff: Backoff, later_ms: int) -> None:
+        """Wait before the next attempt. The loss of another node ends the wait, because this node may have restarted
+        meanwhile and become the next leader. A wait that the server requested is never shortened."""
+        if later_ms:
             await asyncio.sleep(backoff.next_s(later_ms))
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(backoff.next_s()):
+                await self._lost.wait()
+            backoff.reset()
 
     def _keep(self, task: asyncio.Task[None]) -> None:
         self._others[task] = None

@@ -183,6 +183,24 @@ def test_a_failover_costs_milliseconds_not_a_poll(client_time: Clock) -> None:
         assert applied_once(cluster, 6)
 
 
+def test_a_node_that_has_just_restarted_is_followed_without_a_backoff(client_time: Clock) -> None:
+    cluster = FakeCluster()
+    with client_of(cluster) as client:
+        model = model_of(client)
+        until(lambda: {node for node, _ in cluster.watchers} == set(cluster.addresses))
+        cluster.kill(2)
+        cluster.elect(2, 3)
+        killed_s = client_time()
+        until(lambda: client_time() > killed_s + 2)  # The backoff for node 2 has reached its limit.
+        cluster.restart(2)
+        cluster.kill(1)
+        for group in [one for one, (node, _) in cluster.leaders.items() if node == 1]:
+            cluster.elect(group, 2)
+        began_s = client_time()
+        model.push_pull(gradients(0)).result()
+        assert client_time() == began_s
+
+
 @pytest.mark.usefixtures("client_time")
 def test_without_a_quorum_it_says_why_it_waits_and_goes_on_by_itself() -> None:
     cluster = FakeCluster()
