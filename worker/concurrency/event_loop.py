@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from paramserver.wire.polling import BatchingSelector
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.callbacks import Callbacks
 from paramserver.worker.errors import Closed
@@ -97,6 +98,9 @@ class _Loop(asyncio.SelectorEventLoop):
     """gRPC has one queue of events for all event loops of a process, and any of these loops may deliver an event to its
     owner. So the last events of a client may arrive after its loop was closed. They are dropped here: asyncio would
     raise, on another client's loop, in the midst of delivering that client's events."""
+
+    def __init__(self) -> None:
+        super().__init__(BatchingSelector())
 
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None

@@ -6,9 +6,11 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
+from paramserver.consensus.runtime.doorbell import Doorbell
 from paramserver.consensus.runtime.mailbox import Mailbox
 
 
@@ -124,3 +126,25 @@ def test_threads_lose_nothing_and_keep_their_order() -> None:
     told = asyncio.run(whole())
     for poster in range(posters):
         assert [number for one, number in told if one == poster] == list(range(count))
+
+
+def test_the_doorbell_loses_no_letter_of_several_threads_and_rejects_a_closed_loop() -> None:
+    read: list[tuple[int, int]] = []
+
+    async def main() -> Mailbox:
+        mailbox, done = Mailbox(Doorbell(asyncio.get_running_loop())), asyncio.Event()
+
+        def post(thread: int) -> None:
+            for number in range(500):
+                mailbox.post(partial(read.append, (thread, number)))
+
+        await asyncio.gather(*(asyncio.to_thread(post, thread) for thread in range(3)))
+        mailbox.post(done.set)
+        await done.wait()
+        return mailbox
+
+    mailbox = asyncio.run(main())
+    for thread in range(3):
+        assert [number for sender, number in read if sender == thread] == list(range(500))
+    with pytest.raises(RuntimeError, match="closed"):
+        mailbox.post(lambda: None)

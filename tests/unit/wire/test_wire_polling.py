@@ -1,0 +1,35 @@
+"""The event loops' selector polls once for a chain of callbacks, and starves no socket."""
+
+import asyncio
+import itertools
+import selectors
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from paramserver.wire import polling
+
+
+def test_a_busy_loop_polls_once_per_batch_and_still_reads_its_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
+    turns, polls, heard = 0, itertools.count(), list[int]()
+    select = selectors.DefaultSelector.select
+    monkeypatch.setattr(selectors.DefaultSelector, "select", lambda *given: (next(polls), select(*given))[1])
+    monkeypatch.setattr(polling, "time", SimpleNamespace(monotonic=lambda: 1 + turns * polling.BATCH_S / 9.5))
+
+    async def main() -> None:
+        nonlocal turns
+        one, other = socket.socketpair()
+        with one, other:
+            asyncio.get_running_loop().add_reader(one, lambda: heard.append(turns))
+            other.send(b"x")
+            while turns < 100:
+                turns += 1
+                await asyncio.sleep(0)
+            asyncio.get_running_loop().remove_reader(one)
+
+    with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(polling.BatchingSelector())) as runner:
+        runner.run(main())
+        assert next(polls) <= 12
+    assert len(heard) >= 9
+    assert heard[0] <= 11
