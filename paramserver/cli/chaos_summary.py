@@ -6,10 +6,12 @@ pipes.
 
 from __future__ import annotations
 
+import textwrap
 from typing import TYPE_CHECKING
 
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 from paramserver.lab.chaos.figures import distribution
+from paramserver.lab.chaos.table import network_lines
 
 if TYPE_CHECKING:
     from paramserver.lab.chaos.result import ChaosResult, FaultResult
@@ -34,6 +36,7 @@ def lines(result: ChaosResult) -> list[str]:
     for one in result.faults:
         kinds.setdefault(one.kind, []).append(one)
     out += listing(HEAD, [_row(kind, some) for kind, some in kinds.items()])
+    out += [part for line in network_lines(result) for part in textwrap.wrap(escape(line, None), 80)]
     out += [f"not run: {escape(kind)}: {escape(why, SENTENCE_MAX)}" for kind, why in result.skipped.items()]
     out += [f"failed: {escape(problem, SENTENCE_MAX)}" for problem in result.problems]
     return out

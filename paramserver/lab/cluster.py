@@ -26,6 +26,8 @@ from typing import TypeVar
 from paramserver.admin import status as snapshots
 from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.lab.faults import NodeFaults
+from paramserver.lab.host_links import HostLinks
+from paramserver.lab.hosts import Hosts
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
 from paramserver.lab.patience import Patience
@@ -105,10 +107,15 @@ class Cluster:
         links: bool = False,
         faults: bool = False,
         seed: int = 0,
+        hosts: Hosts | None = None,
     ) -> None:
         """`faults`: servers are started with `--fault-injection` (`cluster.faults(node)`). `seed`: of the links'
-        draws."""
+        draws. `hosts`: each server runs on its own host instead of loopback (`cluster.network`); this process must be
+        on their switch (`Hosts.entered`)."""
         self.options = options or ServerOptions()
+        if hosts is not None and (links or faults or self.options.metrics):
+            raise ValueError("links, faults and metrics need servers on loopback, so they cannot be used with hosts")
+        self._hosts = None if hosts is None else HostLinks(hosts)
         self._temporary = folder is None and not keep
         self.folder = Path(tempfile.mkdtemp(prefix="paramserver-")) if folder is None else folder
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -117,6 +124,8 @@ class Cluster:
         self.addresses: dict[int, str] = {
             node: f"{self._ports.host}:{port}" for node, port in enumerate(self._ports.numbers, start=1)
         }
+        if self._hosts is not None:
+            self.addresses = {node: self._hosts.address(node) for node in self.addresses}
         self._bootstrap = ",".join(f"{node}={address}" for node, address in self.addresses.items())
         self.metrics_addresses: dict[int, str] = {}
         """With `ServerOptions.metrics`: where each node of the beginning answers HTTP."""
@@ -211,6 +220,8 @@ class Cluster:
     def _new_address(self, node: int) -> str:
         if node in self._spare:
             return self._spare[node]
+        if self._hosts is not None:
+            return self._hosts.address(node)
         if self._links is not None:
             raise ValueError(f"no links for node {node}; those that may come later are {sorted(self._spare)}")
         ports = ReservedPorts(1)
@@ -256,6 +267,11 @@ class Cluster:
         if self._links is None:
             raise ValueError("this cluster has no links: Cluster(links=True)")
         return self._links
+
+    @property
+    def network(self) -> Links | HostLinks:
+        """Partitions and rate limits: of real packets with `hosts`, otherwise of the proxy."""
+        return self._hosts or self.links
 
     def faults(self, node: int) -> NodeFaults:
         """Faults of the node's disk, clock, lanes and interpreter."""
@@ -357,6 +373,8 @@ class Cluster:
 
     def _server(self, node: int, command: list[str]) -> Child:
         log = self.folder / f"server-{node}.log"
+        if self._hosts is not None:
+            command = self._hosts.server_command(node, command)
         return Child(f"server {node}", command, log, environment=self.options.environment)
 
     def _server_command(self, node: int) -> list[str]:

@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from paramserver.cli import main
+from paramserver.lab import hosts
 from paramserver.lab.chaos.result import from_json
 from paramserver.lab.chaos.suites import SLICE
 from paramserver.lab.processes import tied
@@ -80,6 +81,23 @@ def test_workers_of_an_elastic_model_die_for_good_and_come(tmp_path: Path, capsy
     last = json.loads(out.splitlines()[-1])
     assert (last["faults"], last["invalid"], last["hangs"]) == (2, 0, 0)
     assert {kind: last["stall_ms"][kind]["n"] for kind in kinds} == dict.fromkeys(kinds, 1)
+
+
+@pytest.mark.timeout(180)
+def test_real_packets_are_dropped_on_network_namespaces(tmp_path: Path) -> None:
+    if problem := hosts.unavailable():
+        pytest.skip(problem.cause)
+    kinds = ("partition_leader", "partition_one_way", "rate_limit")
+    plan, out = tmp_path / "plan.json", tmp_path / "out"
+    plan.write_text(json.dumps({**PLAN, "digits_pace_ms": 50, "faults": [{"kind": kind} for kind in kinds]}))
+    command = [sys.executable, "-m", "paramserver", "chaos", "run", "--plan", str(plan), "--out", str(out)]
+    done = subprocess.run(tied(command), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    assert "Run on network namespaces: " in done.stdout
+    result = from_json(json.loads((out / "chaos.json").read_text()))
+    assert [(stage.namespaces, stage.proxied) for stage in result.stages] == [(True, False)]
+    assert all(one.leader_changes for one in result.faults if one.kind.startswith("partition"))
+    assert started(tmp_path) == []
 
 
 @pytest.mark.timeout(120)

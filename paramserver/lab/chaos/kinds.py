@@ -28,6 +28,8 @@ HOLD = "hold_s"
 class Need(StrEnum):
     LINKS = "links"
     """A proxy between the nodes."""
+    HOSTS = "hosts"
+    """A network namespace for each node. Where available, it replaces LINKS for kinds with `on_hosts`."""
     SEAMS = "seams"
     """Servers whose disk, clock and lanes can be made to fail."""
 
@@ -45,7 +47,8 @@ class During(StrEnum):
 class Kind:
     """`rows` of the table in tests/README.md that it runs. `ranges`: what is drawn, from and to. `follower`: strikes a
     node that leads nothing, so that steps should take no longer. `recovers_s`: how long it may take to be whole again.
-    `ends_servers`: a server process ends by it. `why_not`: it can't be run, and why."""
+    `ends_servers`: a server process ends by it. `why_not`: it can't be run, and why. `on_hosts`: it uses only
+    `Cluster.network`, so it can run on network namespaces."""
 
     name: str
     inject: Callable[[Scene, Draw], Injection]
@@ -57,6 +60,7 @@ class Kind:
     recovers_s: float
     ends_servers: bool
     why_not: str = ""
+    on_hosts: bool = False
 
 
 @dataclass(slots=True)
@@ -82,6 +86,7 @@ def fault(
     follower: bool = False,
     recovers_s: float = 30.0,
     ends_servers: bool = False,
+    on_hosts: bool = False,
     **ranges: tuple[float, float],
 ) -> Callable[[Callable[[Scene, Draw], Injection]], Callable[[Scene, Draw], Injection]]:
     def register(inject: Callable[[Scene, Draw], Injection]) -> Callable[[Scene, Draw], Injection]:
@@ -96,6 +101,7 @@ def fault(
                 ranges={HOLD: hold_s, **ranges},
                 recovers_s=recovers_s,
                 ends_servers=ends_servers,
+                on_hosts=on_hosts,
             )
         )
         return inject

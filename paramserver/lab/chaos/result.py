@@ -152,6 +152,8 @@ class Stage:
     stale_reads: int = 0
     """After the last fault."""
     bit_identical: bool = True
+    namespaces: bool = False
+    """Each server had its own network namespace, and the kernel carried out the network faults."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -167,7 +167,7 @@ class Scene:
     def heal_all(self) -> None:
         """Whatever a fault that failed on the way may have left behind: links, disks, stopped processes."""
         if self.links:
-            self.cluster.links.heal()
+            self.cluster.network.heal()
         for node, server in self.cluster.servers.items():
             if not server.running:
                 server.start()

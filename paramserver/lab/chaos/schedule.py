@@ -33,8 +33,16 @@ class StagePlan:
     faults: tuple[Planned, ...]
 
 
-def drawn(plan: Plan, seed: int) -> tuple[StagePlan, ...]:
-    """Stages in order, those that need least first. Kinds that can't be run are left out."""
+def on_hosts(plan: Plan) -> set[str]:
+    """The kinds of the plan that run on network namespaces where those are available. A cluster for all kinds together
+    needs loopback, because servers accept injected faults only there."""
+    kinds = all_kinds()
+    return {entry.kind for entry in plan.faults if kinds[entry.kind].on_hosts and not (plan.together or plan.links)}
+
+
+def drawn(plan: Plan, seed: int, *, hosts: bool = False) -> tuple[StagePlan, ...]:
+    """Stages in order, those that need least first. Kinds that can't be run are left out. `hosts`: network namespaces
+    are available."""
     kinds = all_kinds()
     stages: dict[frozenset[Need], list[Planned]] = {}
     everything = frozenset(need for entry in plan.faults for need in kinds[entry.kind].needs)
@@ -45,6 +53,8 @@ def drawn(plan: Plan, seed: int) -> tuple[StagePlan, ...]:
         needs = everything if plan.together else kind.needs
         if plan.links is not None:
             needs = (needs | {Need.LINKS}) if plan.links or Need.LINKS in kind.needs else needs
+        if hosts and kind.name in on_hosts(plan):
+            needs = frozenset({Need.HOSTS})
         for repetition in range(entry.repetitions):
             # Of its own name and number: what else is in the plan changes nothing for it.
             chance = random.Random(f"{seed}/{kind.name}/{repetition}")
@@ -67,4 +77,5 @@ def skipped(plan: Plan) -> dict[str, str]:
 
 
 def _name(needs: frozenset[Need]) -> str:
-    return " and ".join({Need.LINKS: "network", Need.SEAMS: "disks"}[need] for need in sorted(needs)) or "processes"
+    names = {Need.HOSTS: "namespaces", Need.LINKS: "network", Need.SEAMS: "disks"}
+    return " and ".join(names[need] for need in sorted(needs)) or "processes"

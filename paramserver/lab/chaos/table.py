@@ -43,10 +43,23 @@ def markdown(result: ChaosResult) -> str:
         _row([text(kind), "0", f"not run: {text(why)}", *[""] * (len(HEAD) - 3)])
         for kind, why in result.skipped.items()
     ]
+    lines += [part for line in network_lines(result) for part in ("", text(line))]
     if result.problems:
         lines += ["", "## What failed", "", *(f"- {text(problem)}" for problem in result.problems)]
         lines += [f"- logs and data folders: {text(result.kept)}"] * bool(result.kept)
     return "\n".join([*lines, ""])
+
+
+def network_lines(result: ChaosResult) -> list[str]:
+    """Which kinds of faults ran on network namespaces, and which on proxies."""
+    lines = []
+    for label, stages in (
+        ("Run on network namespaces", {stage.name for stage in result.stages if stage.namespaces}),
+        ("Run through proxies", {stage.name for stage in result.stages if stage.proxied}),
+    ):
+        if kinds := sorted({one.kind for one in result.faults if one.stage in stages}):
+            lines.append(f"{label}: {', '.join(kinds)}")
+    return lines
 
 
 def row(kind: str, some: Sequence[FaultResult]) -> list[str]:

@@ -186,6 +186,9 @@ class Links:
         pairs = [pair for at, side in enumerate(named) for across in named[at + 1 :] for pair in _across(side, across)]
         Link(self, self._known(pairs)).cut(mode)
 
+    def rate_limit(self, bytes_per_s: float) -> None:
+        self.all().rate_limit(bytes_per_s)
+
     def heal(self) -> None:
         self.all().heal()
 

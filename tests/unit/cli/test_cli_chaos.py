@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli import chaos, chaos_summary, codes, entry
+from paramserver.lab import hosts
 from paramserver.lab.chaos import run as chaos_run
 from paramserver.lab.chaos.result import ChaosResult
 from tests.unit.lab.chaos_results import fault, result
@@ -95,3 +96,25 @@ def test_a_folder_that_cannot_be_made_is_said_and_nothing_is_started(
     assert "--out" in lines[0]
     assert "Not a directory" in lines[0]
     assert "a writable directory" in lines[1]
+
+
+def test_without_privileges_proxies_are_used_unless_namespaces_are_required(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked = []
+
+    def scripted(options: chaos_run.ChaosOptions, tell: object) -> ChaosResult:
+        asked.append(options)
+        return result()
+
+    monkeypatch.setattr(chaos_run, "run_chaos", scripted)
+    monkeypatch.setattr(hosts, "unavailable", lambda: hosts.HostsUnavailable("not permitted", "run as root"))
+    assert entry.run(["chaos", "run", "--kinds", "partition_leader"]) == codes.OK
+    said = capsys.readouterr().out
+    assert "proxies emulate all network faults: not permitted; for real faults, run as root" in said
+    assert asked[0].hosts is None
+    assert "--network proxies" in asked[0].replay
+    for kind, cause in (("partition_leader", "not permitted"), ("delay", "no fault of this plan can run on")):
+        assert entry.run(["chaos", "run", "--kinds", kind, "--network", "namespaces"]) != codes.OK
+        assert cause in capsys.readouterr().err
+    assert len(asked) == 1

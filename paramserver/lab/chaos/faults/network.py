@@ -11,32 +11,32 @@ from paramserver.lab.chaos.scene import Draw, Scene
 LINKS = (Need.LINKS,)
 
 
-@fault("partition_leader", rows=(12,), hold_s=(1.2, 2.0), needs=LINKS)
+@fault("partition_leader", rows=(12,), hold_s=(1.2, 2.0), needs=LINKS, on_hosts=True)
 def partition_leader(scene: Scene, draw: Draw) -> Injection:
     group, node = scene.leader(draw)
     scene.begins()
-    scene.cluster.links.isolate(node)
+    scene.cluster.network.isolate(node)
     yield f"node {node}, leads group {group}, alone"
-    scene.cluster.links.heal()
+    scene.cluster.network.heal()
 
 
-@fault("partition_one_way", rows=(13,), hold_s=(1.2, 2.0), needs=LINKS)
+@fault("partition_one_way", rows=(13,), hold_s=(1.2, 2.0), needs=LINKS, on_hosts=True)
 def partition_one_way(scene: Scene, draw: Draw) -> Injection:
     group, node = scene.leader(draw)
     hears = draw.choice.random() < 0.5
     scene.begins()
-    scene.cluster.links.one_way(node, hears=hears)
+    scene.cluster.network.one_way(node, hears=hears)
     yield f"node {node}, leads group {group}, {'hears and is not heard' if hears else 'is heard and hears nothing'}"
-    scene.cluster.links.heal()
+    scene.cluster.network.heal()
 
 
-@fault("partition_bridge", rows=(13,), hold_s=(1.2, 2.0), needs=LINKS)
+@fault("partition_bridge", rows=(13,), hold_s=(1.2, 2.0), needs=LINKS, on_hosts=True)
 def partition_bridge(scene: Scene, draw: Draw) -> Injection:
     one, other = scene.some_nodes(draw, 2)
     scene.begins()
-    scene.cluster.links.bridge(one, other)
+    scene.cluster.network.bridge(one, other)
     yield f"nodes {one} and {other} don't see each other"
-    scene.cluster.links.heal()
+    scene.cluster.network.heal()
 
 
 @fault("clog_links", rows=(14,), hold_s=(0.5, 1.0), needs=LINKS, during=During.WAITS)
@@ -96,9 +96,9 @@ def duplicate(scene: Scene, draw: Draw) -> Injection:
     scene.cluster.links.heal()
 
 
-@fault("rate_limit", rows=(15,), hold_s=(1.5, 2.5), needs=LINKS, mb_per_s=(0.5, 4.0))
+@fault("rate_limit", rows=(15,), hold_s=(1.5, 2.5), needs=LINKS, on_hosts=True, mb_per_s=(0.5, 4.0))
 def rate_limit(scene: Scene, draw: Draw) -> Injection:
     scene.begins()
-    scene.cluster.links.all().rate_limit(draw["mb_per_s"] * 1e6)
+    scene.cluster.network.rate_limit(draw["mb_per_s"] * 1e6)
     yield f"{draw['mb_per_s']:.1f} MB/s on every link"
-    scene.cluster.links.heal()
+    scene.cluster.network.heal()

@@ -208,7 +208,7 @@ def stages(result: ChaosResult) -> str:
         )
         rows.append(
             [
-                one.name, one.nodes, yes(one.proxied), yes(one.seams),
+                one.name, one.nodes, "no, namespaces" if one.namespaces else yes(one.proxied), yes(one.seams),
                 f"{(one.end_ms - one.start_ms) / 1000:.1f}", usual,
                 bad("; ".join(one.final)) if one.final else "every replica holds what it should",
             ]
