@@ -9,6 +9,8 @@ import json
 import os
 import shlex
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,6 +25,7 @@ from paramserver.logs import now
 if TYPE_CHECKING:
     from paramserver.lab.chaos.plan import Plan
     from paramserver.lab.chaos.result import ChaosResult
+    from paramserver.lab.hosts import Hosts
 
 SUITE_NAMES = ("slice", "quick", "full", "soak")
 SEED = Flag("--seed", "random seed for targets, times and durations; the same seed gives the same plan",
@@ -31,6 +34,9 @@ PLAN = Flag("--plan", "a JSON or TOML plan to run instead of a suite (docs/fault
 KINDS = Flag("--kinds", "inject only these kinds of faults (comma-separated)", flags.text_value, None, "NAME,...")
 OUT = Flag("--out", "directory for chaos.json, chaos.md and chaos.html, and for logs and server data during the run",
            flags.path, None, "FOLDER")  # fmt: skip
+NETWORK = Flag("--network", "how partitions and rate limits are injected: namespaces (real packets; needs root, "
+               "iproute2 and nftables), proxies, or auto (namespaces where available)",
+               flags.choice("auto", "namespaces", "proxies"), "auto", "NAME")  # fmt: skip
 KEEP = Flag("--keep", "keep logs and server data even if all checks pass")
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
 
@@ -96,18 +102,21 @@ def _chaos(values: flags.Values, mode: str) -> int:
         time = "" if stream.isatty() else f"{now()} "  # somebody who watches needs the width more
         print(f"{time}{escape(text, 1000)}", file=stream, flush=True)
 
-    options = ChaosOptions(
-        plan=plan,
-        seed=values["seed"],
-        command=shlex.join(["paramserver", *sys.argv[1:]]),
-        replay=_replay(values, mode),
-        minutes=minutes,
-        folder=out,
-        keep=values["keep"],
-        server_flags=server_flags(values),
-    )
+    network = _network(values, plan) if mode == "run" else ""
     try:
-        result = run_chaos(options, tell)
+        with _hosts(network, plan.nodes, tell) as hosts:
+            options = ChaosOptions(
+                plan=plan,
+                seed=values["seed"],
+                command=shlex.join(["paramserver", *sys.argv[1:]]),
+                replay=_replay(values, mode, network and ("proxies" if hosts is None else "namespaces")),
+                minutes=minutes,
+                folder=out,
+                keep=values["keep"],
+                server_flags=server_flags(values),
+                hosts=hosts,
+            )
+            result = run_chaos(options, tell)
     except LabError as error:
         raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
     shown = "\n".join(chaos_summary.lines(result)) if stream.isatty() else markdown(result)
@@ -126,6 +135,48 @@ def _chaos(values: flags.Values, mode: str) -> int:
     return codes.OK if result.passed else codes.CHECK_FAILED
 
 
+def _network(values: flags.Values, plan: Plan) -> str:
+    """The value of --network, or "" if no fault of the plan can run on namespaces."""
+    from paramserver.lab.chaos.schedule import on_hosts
+
+    if on_hosts(plan):
+        return str(values["network"])
+    if values["network"] == "namespaces":
+        raise CommandError(
+            "--network namespaces: no fault of this plan can run on network namespaces",
+            "add a partition or rate_limit, and do not set `together` or `links` in the plan",
+        )
+    return ""
+
+
+@contextmanager
+def _hosts(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Hosts | None]:
+    """A host per node, or None for proxies. The run happens on the hosts' switch, and enters it before gRPC starts the
+    threads that open its connections. Raises `HostsUnavailable` for "namespaces"."""
+    from paramserver.lab.hosts import Hosts, HostsUnavailable
+
+    hosts = None
+    try:
+        if network in ("auto", "namespaces"):
+            hosts = Hosts(nodes, mbit=1000)  # A kernel that cannot limit or cut a link fails here, not during a fault.
+            for host in range(nodes):
+                hosts.limit(host, None)
+            hosts.isolate(0)
+            hosts.heal()
+    except HostsUnavailable as error:
+        if hosts is not None:
+            hosts.close()
+        if network == "namespaces":
+            raise
+        hosts = None
+        tell(f"proxies emulate all network faults: {error.cause}; for real faults, {error.hint}")
+    if hosts is None:
+        yield None
+        return
+    with hosts, hosts.entered():
+        yield hosts
+
+
 def _close(result: ChaosResult) -> None:
     if not result.passed:
         print(f"{len(result.problems)} checks failed", file=sys.stderr)
@@ -135,11 +186,13 @@ def _close(result: ChaosResult) -> None:
         print(f"to repeat this plan: {escape(result.replay, None)}", file=sys.stderr, flush=True)
 
 
-def _replay(values: flags.Values, mode: str) -> str:
+def _replay(values: flags.Values, mode: str, network: str) -> str:
     words = ["paramserver", "chaos", mode]
     for name in ("suite", "plan", "kinds", "repetitions", "minutes", "protocol"):
         if name in values.given:
             words += [f"--{name}", str(values[name])]
+    if network:
+        words += ["--network", network]
     return shlex.join([*words, "--seed", str(values["seed"])])
 
 
@@ -155,7 +208,7 @@ RUN = Verb(
     (
         Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes) or full (more than 500 faults)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, OUT, KEEP, JSON,
+        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, NETWORK, OUT, KEEP, JSON,
     ),
     "chaos run",
     _run,

@@ -20,6 +20,7 @@ import grpc.aio
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime import NodeRuntime
+from paramserver.consensus.runtime.doorbell import Doorbell
 from paramserver.consensus.runtime.flush_queue import DeferredSync
 from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.mailbox import Mailbox
@@ -114,7 +115,7 @@ class Node:
         """Why this node is not ready; empty while it serves."""
         self._clock = MonotonicClock()
         self._tasks: list[asyncio.Task[None]] = []
-        self._mailbox = mailbox = Mailbox(loop.call_soon_threadsafe)
+        self._mailbox = mailbox = Mailbox(Doorbell(loop))
         self._writer = ThreadLogWriter(
             disk.wal,
             mailbox.post,

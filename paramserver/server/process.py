@@ -36,6 +36,7 @@ from paramserver.server.start_errors import CannotStart, bind
 from paramserver.text import escape
 from paramserver.wire import kernels, tls
 from paramserver.wire.allocator import give_back_free_memory, keep_memory
+from paramserver.wire.polling import BatchingSelector
 
 log = logging.getLogger("paramserver")
 
@@ -79,7 +80,8 @@ def run(config: NodeConfig) -> int:
         log.warning("using NumPy, which gives the same results more slowly: %s", kernels.problem)
     file_limit.begin(config.connections_max)
     try:
-        return asyncio.run(_serve(config))
+        with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(BatchingSelector())) as runner:
+            return runner.run(_serve(config))
     except (CannotStart, CannotUse) as error:
         _say([str(error)])
         return EXIT_CONFIGURATION

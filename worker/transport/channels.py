@@ -37,6 +37,8 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.keepalive_permit_without_calls", 1),
+    # Less than a restarted server needs to become electable, so that the client can reach it as soon as it leads.
+    ("grpc.max_reconnect_backoff_ms", 100),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.max_frame_size", (16 << 20) - 1),
     ("grpc.http2.lookahead_bytes", 64 << 20),

@@ -27,6 +27,7 @@ from paramserver.lab.chaos.schedule import Planned, StagePlan
 from paramserver.lab.chaos.verdict import DURING_STEPS_MIN, Struck
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.errors import LabError
+from paramserver.lab.hosts import Hosts
 
 SERVER_FLAGS = ("--snapshot-log-bytes-min", str(1 << 20), "--segment-bytes", str(8 << 20))
 """Snapshots and new segments come within seconds, so that faults meet them."""
@@ -55,6 +56,10 @@ class StageRun:
         return Need.LINKS in self.plan.needs
 
     @property
+    def namespaces(self) -> bool:
+        return Need.HOSTS in self.plan.needs
+
+    @property
     def seams(self) -> bool:
         return Need.SEAMS in self.plan.needs
 
@@ -70,15 +75,19 @@ def run_stage(
     struck: Callable[[Struck, StageRun], None] = lambda _one, _run: None,
     environment: dict[str, str] | None = None,
     server_flags: tuple[str, ...] = (),
+    hosts: Hosts | None = None,
 ) -> StageRun:
     """`faults`: usually the stage's; a soak draws them without end. `struck` is told of each. Raises nothing but what
     ends the whole run (Ctrl-C, a defect)."""
     run = StageRun(stage, time.monotonic(), folder)
     options = ServerOptions(flags=(*SERVER_FLAGS, *server_flags), environment=environment or {})
-    tell(f"stage {stage.name}: {plan.nodes} servers are started{', joined by links that can fail' * run.proxied}")
+    joined = ", joined by proxies that emulate network faults" * run.proxied
+    joined += ", each in its own network namespace" * run.namespaces
+    tell(f"stage {stage.name}: {plan.nodes} servers are started{joined}")
+    hosts = hosts if run.namespaces else None
     try:
         with Cluster(
-            plan.nodes, folder=folder, options=options, links=run.proxied, faults=run.seams, seed=seed
+            plan.nodes, folder=folder, options=options, links=run.proxied, faults=run.seams, seed=seed, hosts=hosts
         ) as cluster:
             run.nodes = plan.nodes
             tell("workers train; faults begin in a few seconds")
@@ -146,7 +155,8 @@ class _Nemesis:
     def _strike(self, planned: Planned) -> bool:
         """Inject it, take it back, wait until all is whole. False: it is no use to go on."""
         kind = planned.kind
-        scene = Scene(self._cluster, self._load, links=self._run.proxied, seams=self._run.seams)
+        links = self._run.proxied or self._run.namespaces
+        scene = Scene(self._cluster, self._load, links=links, seams=self._run.seams)
         before_s, positions = self._since_s, [self._position]
         one = Struck(
             kind=kind.name, repetition=planned.repetition, during=kind.during, follower=kind.follower,

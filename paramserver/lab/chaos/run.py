@@ -32,6 +32,7 @@ from paramserver.lab.chaos.result import (
 )
 from paramserver.lab.chaos.schedule import Planned, drawn, skipped
 from paramserver.lab.chaos.verdict import Conditions, Struck
+from paramserver.lab.hosts import Hosts
 
 DURABILITY = "fsync"
 GENTLE_ROUNDS = 3
@@ -41,7 +42,8 @@ Tell = Callable[[str], None]
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChaosOptions:
     """`minutes`: of a soak, None of a run. `folder`: where logs and data folders lie (None: temporary). `keep`: also
-    when all is well. `environment`, `server_flags`: of the servers."""
+    when all is well. `environment`, `server_flags`: of the servers. `hosts`: one per node, for real network faults;
+    this process must be on their switch (`Hosts.entered`). None: proxies emulate all network faults."""
 
     plan: Plan
     seed: int
@@ -52,6 +54,7 @@ class ChaosOptions:
     keep: bool = False
     environment: dict[str, str] | None = None
     server_flags: tuple[str, ...] = ()
+    hosts: Hosts | None = None
 
 
 def run_chaos(options: ChaosOptions, tell: Tell) -> ChaosResult:
@@ -82,7 +85,7 @@ def _remove(options: ChaosOptions, folder: Path) -> None:
 def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     begun, origin_s = datetime.datetime.now(datetime.UTC), time.monotonic()
     plan = options.plan if options.minutes is None else replace(options.plan, together=True)
-    stages = drawn(plan, options.seed)
+    stages = drawn(plan, options.seed, hosts=options.hosts is not None)
     total = 0 if options.minutes is not None else sum(len(stage.faults) for stage in stages)
     counter = iter(range(1, 10**9))
 
@@ -105,6 +108,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
                 struck=struck,
                 environment=options.environment,
                 server_flags=options.server_flags,
+                hosts=options.hosts,
             )
         )
     tell("the same training again without faults, to compare every bit")
@@ -180,6 +184,7 @@ def _judge(run: StageRun, plan: Plan, seed: int, origin_s: float) -> tuple[tuple
         name=run.plan.name,
         nodes=run.nodes,
         proxied=run.proxied,
+        namespaces=run.namespaces,
         seams=run.seams,
         start_ms=round((run.begun_s - origin_s) * 1000, 1),
         end_ms=round((run.ended_s - origin_s) * 1000, 1),
