@@ -305,3 +305,7 @@ def test_locks_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
         assert cluster.command("health", "--wait", "60").returncode == 0
         with client.lock("new"):
             assert client.barrier("new", parties=1, step=0)
+        assert cluster.command("health", "--wait", "60").returncode == 0  # every replica has applied it
+        assert cluster.servers[3].terminate(60) == 0
+        downgraded = cluster.start_child("downgraded", replaced.command, older)
+        await_output(cluster, downgraded, "refuses this node: known_answers: node 3 does not know locks")

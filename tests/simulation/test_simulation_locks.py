@@ -13,6 +13,7 @@ MET = (
     "waits given up",
     "contender killed",
     "contender paused",
+    "leaders killed under a holder",
     "party killed",
     "barriers passed",
     "barriers repeated",

@@ -30,7 +30,7 @@ TRUSTED = 0.95
 """The part of a lease that a holder relies on. The rest allows for clocks that run at different rates."""
 POLL_MS = 1000
 RELEASE_S = 30.0
-"""How long a release is retried. After that the lease has to expire."""
+"""How long a claim that was given up keeps trying to tell the servers. After that its lease has to expire."""
 
 
 async def _ask(catalogue: Catalogue, method: Method, request: Any) -> Any:
@@ -65,6 +65,7 @@ class Claim:
         self._decided = asyncio.Event()
         self._error: ParameterServerError | None = None
         self._keeping: asyncio.Task[None] | None = None
+        self._limit: asyncio.Timeout | None = None
         self.task: asyncio.Task[None] | None = None
         self.token = 0
         self.lease_s = 0.0
@@ -89,7 +90,7 @@ class Claim:
         await self._decided.wait()
         if self._error is not None:
             raise self._error
-        if self._abandoned:
+        if not self._until_s:
             raise Cancelled(f"acquiring lock {self._name!r} was cancelled", "the client was closed while it waited")
 
     def abandon(self) -> None:
@@ -97,6 +98,8 @@ class Claim:
         self._abandoned = True
         if self._keeping is not None:
             self._keeping.cancel()
+        if self._limit is not None and self._limit.when() is None:
+            self._limit.reschedule(asyncio.get_running_loop().time() + RELEASE_S)
 
     async def release(self) -> None:
         self.abandon()
@@ -104,6 +107,21 @@ class Claim:
             await asyncio.wait([self.task])
 
     async def _run(self) -> None:
+        try:
+            with contextlib.suppress(ParameterServerError, TimeoutError):
+                async with asyncio.timeout(None) as self._limit:
+                    await self._wait_and_hold()
+                    self._decided.set()
+                    self.abandon()
+                    if self.token:
+                        secret = self._catalogue._session.secret
+                        request = pb.ReleaseLockRequest(name=self._name, token=self.token, secret=secret)
+                        await _ask(self._catalogue, Method.RELEASE_LOCK, request)
+        finally:
+            self._limit = None
+            self._decided.set()
+
+    async def _wait_and_hold(self) -> None:
         try:
             # A waiter whose lease expires joins the queue again.
             while not self._abandoned and not self._decided.is_set():
@@ -115,12 +133,6 @@ class Claim:
                         self._keeping.result()
         except ParameterServerError as error:
             self._error = error
-        self._decided.set()
-        if self.token:
-            request = pb.ReleaseLockRequest(name=self._name, token=self.token, secret=self._catalogue._session.secret)
-            with contextlib.suppress(ParameterServerError, TimeoutError):
-                async with asyncio.timeout(RELEASE_S):
-                    await _ask(self._catalogue, Method.RELEASE_LOCK, request)
 
     async def _join(self) -> None:
         request = pb.AcquireLockRequest(name=self._name, lease_ms=self._asked_ms, if_free=self._if_free)
@@ -141,6 +153,8 @@ class Claim:
             if response.place == 1 and now_s() - sent_s < self.lease_s / 2:  # otherwise it renews first
                 break
             self.queued_behind = f"held by {response.holder}; this client is waiter {response.place - 1}"
+            if response.place == 1:
+                self.queued_behind = f"a renewal takes more than half of the lease of {self.lease_s:g} s"
             wait_ms = min(POLL_MS, response.lease_ms // RENEWALS_PER_LEASE)
         self._until_s = sent_s + TRUSTED * self.lease_s
         self._decided.set()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from functools import partial
 
 from paramserver.consensus.core.interface import Entry, GroupId, NodeId
 from paramserver.consensus.runtime.interface import GroupListener, StateMachine
@@ -96,6 +97,14 @@ class LocksLoad(SystemLoad):
         earlier.append(claim)
         self.cluster.counts["locks granted"] += 1
 
+    def kill_leader(self, for_ms: int) -> None:
+        """Of the metadata group."""
+        cluster, leader = self.cluster, self.cluster.leader_of(CATALOGUE_GROUP)
+        if leader is not None and cluster.nodes[leader].running and not self._healed:
+            cluster.counts["leaders killed under a holder"] += 1
+            cluster.nodes[leader].kill("killed while a lock is held")
+            cluster.scheduler.after(for_ms * MS, lambda: None if self._healed else cluster.nodes[leader].start())
+
     def heal(self) -> None:
         super().heal()
         self.last_step = max(self.arrived) + GRANTS_AFTER
@@ -142,6 +151,10 @@ class _Contender(SimulatedProcess[LocksLoad]):
                 if claim.remaining_s():  # this process may have been paused since the response
                     load.granted(self.name, name, claim)
                 self._sometimes_stand_still(0.25)
+                if load.last_step is None and claim.lease_s >= 1 and self.random.random() < 0.3:
+                    # The new leader hears nothing from this holder, and must still honor its lease.
+                    load.cluster.scheduler.after(0, partial(load.kill_leader, between(self.random, (20, 300))))
+                    self.stand_still(700)
                 await self.pause(self.random.choice(HOLD_MS))
                 load.cluster.counts["locks lost"] += not claim.remaining_s()
                 grants += load.last_step is not None

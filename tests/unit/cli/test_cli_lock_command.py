@@ -1,0 +1,61 @@
+"""The command of `paramserver lock`, under a mock lock: its warning before the lease ends, and the terminal."""
+
+from __future__ import annotations
+
+import os
+import pty
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from paramserver.cli import lock_command
+from paramserver.cli.codes import CommandError
+
+
+class FadingLock:
+    """Its lease runs low when the command has started, and ends when the command has seen SIGTERM."""
+
+    name, token, lease, held = "fading", 7, 10.0, True
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def check(self) -> None:
+        pass
+
+    @property
+    def remaining(self) -> float:
+        return (9.0, 2.0, 0.0)[len(list(self._directory.iterdir()))]
+
+
+def test_a_command_gets_sigterm_and_then_sigkill(tmp_path: Path) -> None:
+    script = 'trap "touch $0/terminated" TERM; : > $0/started; while :; do sleep 0.1; done'
+    with pytest.raises(CommandError, match="token 7 is stale") as stopped:
+        lock_command.run(FadingLock(tmp_path), ["sh", "-c", script, str(tmp_path)])
+    assert (stopped.value.code, (tmp_path / "terminated").exists()) == (69, True)
+
+
+def test_a_command_that_a_signal_ends_has_the_exit_code_of_a_shell(tmp_path: Path) -> None:
+    assert lock_command.run(FadingLock(tmp_path), ["sh", "-c", "kill -KILL $$"]) == 137
+
+
+IN_A_TERMINAL = """
+import os, sys, types
+from paramserver.cli import lock_command
+os.login_tty(0)
+lock = types.SimpleNamespace(name="a", token=7, lease=10, remaining=9, held=True, check=lambda: None)
+code = lock_command.run(lock, ["sh", "-c", "read code; exit $code"])
+sys.exit(code if os.tcgetpgrp(0) == os.getpgrp() else 1)
+"""
+
+
+def test_a_command_can_read_the_terminal_and_gives_it_back() -> None:
+    ours, theirs = pty.openpty()
+    try:
+        os.write(ours, b"42\n")
+        assert subprocess.run([sys.executable, "-c", IN_A_TERMINAL], stdin=theirs, timeout=50).returncode == 42
+    finally:
+        os.close(ours)
+        os.close(theirs)
