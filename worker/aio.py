@@ -24,8 +24,10 @@ from typing import Any, Literal, TypeVar, overload
 
 from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.wire.spec import Codec, GradientCodec, ModelSpec, NonFinite, Reduction
+from paramserver.wire.tables.spec import TableSpec
 from paramserver.wire.tls import Tls
 from paramserver.worker import client as blocking
+from paramserver.worker.aio_tables import Table, Tables
 from paramserver.worker.arguments import given_fields
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
@@ -45,6 +47,8 @@ from paramserver.worker.push.gradients import Counts, Norms
 from paramserver.worker.push.handover import Handover as BlockingHandover
 from paramserver.worker.push.initial_values import Initial
 from paramserver.worker.spec import Mode, Shapes, Spec
+from paramserver.worker.tables.gradient import Rows
+from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.tensors import Contributed, Pushed, Tensors
 from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.network import Network
@@ -52,7 +56,7 @@ from paramserver.worker.transport.retry import TIMEOUT_S
 
 T = TypeVar("T")
 
-__all__ = ["Client", "Connecting", "Handover", "Model", "connect"]
+__all__ = ["Client", "Connecting", "Handover", "Model", "Table", "Tables", "connect"]
 
 
 def connect(
@@ -194,6 +198,8 @@ class Client:
         param_groups: ParamGroups | None = None,
         buffers: Collection[str] | None = None,
         max_grad_norm: float | None = None,
+        tables: Mapping[str, TableSpec] | None = None,
+        initial_rows: InitialRows | None = None,
     ) -> Model:
         """Open or create a model with tensors of the given shapes, and claim a rank.
 
@@ -209,10 +215,11 @@ class Client:
             log_codec=log_codec,
             param_groups=param_groups,
             buffers=buffers,
+            tables=tables,
         )
         norms = Norms(clip_norm, reject_norm)
         opening = self._client._start_model(
-            name, tensors, given, rank, initial, codec, weights_codec, norms, frozen, timeout, max_grad_norm
+            name, tensors, given, rank, initial, codec, weights_codec, norms, frozen, timeout, max_grad_norm, initial_rows
         )
         return Model(await settled(opening))
 
@@ -355,6 +362,11 @@ class Model:
         return self._model.groups
 
     @property
+    def tables(self) -> Tables:
+        """The model's embedding tables, by name."""
+        return Tables(self._model.tables)
+
+    @property
     def codec(self) -> Codec | GradientCodec:
         """The encoding of the gradients that this handle pushes."""
         return self._model.codec
@@ -430,6 +442,8 @@ class Model:
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
         buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+        table_rates: Mapping[str, float] | None = None,
     ) -> Tensors:
         """Push an array of each tensor's shape, and return the updated weights.
 
@@ -444,6 +458,8 @@ class Model:
                 out=out,
                 hyperparameters=hyperparameters,
                 buffers=buffers,
+                rows=rows,
+                table_rates=table_rates,
             )
         )
 
@@ -456,6 +472,8 @@ class Model:
         timeout: float | None = None,
         hyperparameters: Hyperparameters | None = None,
         buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+        table_rates: Mapping[str, float] | None = None,
     ) -> Pushed:
         """Push a gradient without requesting the weights.
 
@@ -463,7 +481,7 @@ class Model:
         """
         return await settled(
             self._model.push(
-                gradients, step=step, partial=partial, timeout=timeout, hyperparameters=hyperparameters, buffers=buffers
+                gradients, step=step, partial=partial, timeout=timeout, hyperparameters=hyperparameters, buffers=buffers, rows=rows, table_rates=table_rates
             )
         )
 
@@ -473,12 +491,13 @@ class Model:
         step: int | None = None,
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
+        table_rates: Mapping[str, float] | None = None,
     ) -> Handover:
         """Begin a step that takes its gradients tensor by tensor.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.begin`][].
         """
-        return Handover(await settled(self._model._start_begin(step, out, hyperparameters)))
+        return Handover(await settled(self._model._start_begin(step, out, hyperparameters, table_rates)))
 
     async def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
         """Exchange a small value with the other ranks.
@@ -648,13 +667,13 @@ class Handover:
         self._handover.put(name, gradient)
 
     async def finish(
-        self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None
+        self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None, rows: Rows | None = None
     ) -> Tensors:
         """Finish the step and return the updated weights. After a cancellation, `Model.wait` continues the step.
 
         It takes the same arguments and raises the same errors as [`paramserver.Handover.finish`][].
         """
-        return await settled(self._handover.finish(partial=partial, timeout=timeout, buffers=buffers))
+        return await settled(self._handover.finish(partial=partial, timeout=timeout, buffers=buffers, rows=rows))
 
 
 async def _in_thread(function: Callable[[], None]) -> None:

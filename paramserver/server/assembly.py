@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 
 import grpc
+from pathlib import Path
 
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import NodeRuntime
@@ -91,8 +92,10 @@ class Assembly:
         picture: Callable[[pb.NodeStatus], None] = lambda _: None,
         lane_listener: LaneListener | None = None,
         post: PostLetter | None = None,
+        spill: Path | None = None,
     ) -> None:
         cluster = identity.cluster
+        self._spill = spill
         self._identity = identity
         self._runtime = runtime
         self._threads = threads
@@ -216,7 +219,7 @@ class Assembly:
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
             return self.catalogue, Announced(group, self.catalogue_leader, self.board)
-        machine = ShardMachine(group)
+        machine = ShardMachine(group, self._spill)
         leader = self.shards[group] = ShardLeader(
             machine=machine,
             replica=replica,

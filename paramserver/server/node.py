@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import grpc.aio
 
@@ -65,6 +66,7 @@ from paramserver.server.security.tokens import Tokens
 from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.start_errors import CannotStart, cannot_bind
+from paramserver.server.table.alarms import full_tables
 from paramserver.wire.channels import open_async_channel
 from paramserver.wire.identity import checker
 from paramserver.wire.spec import ModelSpec
@@ -213,6 +215,7 @@ class Node:
             picture=lambda status: self._contribution.add(status),
             lane_listener=self._lane_listener,
             post=mailbox.post,
+            spill=Path(config.data_dir),
         )
         self._contribution = Contribution(
             groups=self._parts.groups,
@@ -395,6 +398,7 @@ class Node:
         yield from self._wall.alarms()
         for leader in self._parts.shards.values():
             yield from leader.alarms
+        yield from full_tables(self._parts.shards_here())
         yield from self._parts.catalogue_leader.troubles()
 
     def _peer_addresses(self) -> list[str]:

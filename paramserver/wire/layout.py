@@ -58,6 +58,8 @@ class Layout:
 
     def block_slice(self, block: int) -> slice:
         """The block's elements in the flat space. Raises `Refusal` for a block outside the model."""
+        if block >= self.blocks and self.spec.tables:
+            return slice(self.elements, self.elements)  # a part of the tables counts as a block without elements
         if not 0 <= block < self.blocks:
             raise invalid("block", f"0 to {self.blocks - 1}", block)
         size = self.block_elements_full
@@ -115,7 +117,7 @@ class Layout:
         if flat.shape != (self.elements,) or flat.dtype != FLOAT:
             raise ValueError(f"out: expected ({self.elements},) float32, received {flat.shape} {flat.dtype}")
         # One call for all: each is read in row-major order, and lies behind the one before.
-        np.concatenate(arrays, axis=None, out=flat, casting="same_kind")
+        np.concatenate(arrays or [flat], axis=None, out=flat, casting="same_kind")
         return flat
 
     def unflatten(self, flat: Flat) -> dict[str, npt.NDArray[np.float32]]:

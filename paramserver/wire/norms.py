@@ -48,6 +48,16 @@ def combined(norms: Iterable[float]) -> float:
     return math.sqrt(math.fsum(norm * norm for norm in norms))
 
 
+def exact_sum(values: Iterable[float]) -> tuple[float, ...]:
+    """A few numbers whose exact sum equals the exact sum of the finite `values`. Adding such terms with `math.fsum`
+    gives the same bits however the values were divided among the callers."""
+    rest, terms = list(values), []
+    while term := math.fsum(rest):
+        terms.append(term)
+        rest.append(-term)
+    return tuple(terms)
+
+
 def clip_divisor(norm: float, max_norm: float) -> float:
     """What a gradient is divided by so that its norm is at most `max_norm`."""
     return max(1.0, (norm + _CLIP_EPSILON) / max_norm)

@@ -88,6 +88,11 @@ class Description:
     newest: tuple[Description, ...] = ()
     """The models that hold the newest version, where they were asked for, too."""
 
+    @property
+    def parts(self) -> int:
+        """Into how many parts the tables are cut: one per shard, in their order. 0 for a model without tables."""
+        return len(self.shards) if self.spec.tables else 0
+
 
 @dataclass(frozen=True, slots=True)
 class InitClaim:
@@ -279,7 +284,11 @@ class Catalogue:
             model=message.model,
             generation=message.generation,
             spec=self._spec[1],
-            shards=tuple(Shard(one.group, one.first_block, one.blocks) for one in message.shards if one.blocks),
+            shards=tuple(
+                Shard(one.group, one.first_block, one.blocks)
+                for one in message.shards
+                if one.blocks or self._spec[1].tables
+            ),
             placement_epoch=message.placement_epoch,
             view=view_from_proto(message.view),
             open=message.open,

@@ -7,12 +7,13 @@ norm of any block that was already applied (S16 one-norm).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import math
+from collections.abc import Callable, Collection, Sequence
 
 from paramserver.wire.frames import NO_NORM, SKIPPED, BlockFrame
 from paramserver.wire.layout import Flat, Layout
-from paramserver.wire.norms import combined
 from paramserver.wire.plan import Plan, encode_plan
+from paramserver.worker.tables.gradient import Payloads
 
 ANY_VIEW = 0
 
@@ -28,6 +29,10 @@ class StepControl:
         self._absent: Collection[int] = ()
         self.buffers: Flat | None = None
         """The elements that follow the trained ones, valid for the buffers that are not absent."""
+        self.rows: Sequence[Payloads] | None = None
+        """What each part of the tables is sent, or nothing if the rank has no rows. None until the step is submitted."""
+        self.blocks = layout.blocks
+        """The number of blocks that take the step, including the parts of the tables."""
         self.changed: Callable[[], None] = lambda: None
         """Called when `release` has a new value."""
         self.release: tuple[int, float] | None = None
@@ -38,6 +43,8 @@ class StepControl:
         """Whether all ranks sent the same gradient, as far as the applied blocks show."""
         self._sums: dict[int, float] = {}
         """By block: the norm of its sum in `_view`."""
+        self._squares: dict[int, Sequence[float]] = {}
+        """By block: numbers whose exact sum is the square of that norm."""
         self._view = 0
 
     @property
@@ -51,10 +58,10 @@ class StepControl:
             return 0
         return sum(1 << index for index, at in enumerate(self._layout.tensors_in(block)) if at in self._absent)
 
-    def submit(self, absent: Collection[int] = (), buffers: Flat | None = None) -> None:
+    def submit(self, absent: Collection[int] = (), buffers: Flat | None = None, rows: Sequence[Payloads] = ()) -> None:
         """The gradient is final. `absent`: the positions of the tensors for which this rank has no value."""
         self.leave_out(absent)
-        self._submitted, self.buffers = True, buffers
+        self._submitted, self.buffers, self.rows = True, buffers, rows
         self._decide()
 
     def leave_out(self, absent: Collection[int]) -> None:
@@ -67,13 +74,14 @@ class StepControl:
             self._view, self._sums = frame.view, {}
         if frame.view == self._view:
             self._sums[frame.block] = frame.norm
+            self._squares[frame.block] = frame.scalars or (frame.norm * frame.norm,)
             self._decide()
 
     def applied(self, frame: BlockFrame) -> None:
         """A block has had the step."""
         if frame.norm != NO_NORM:
             self.norm = frame.norm
-        self.identical &= frame.identical or self._layout.holds_buffers(frame.block)
+        self.identical &= frame.identical or self._layout.trained_blocks <= frame.block < self._layout.blocks
         self._applied = True
         self._decide()
 
@@ -86,9 +94,9 @@ class StepControl:
         elif self._applied:
             # The block may have been released in an earlier view, whose sums were different.
             self._release(ANY_VIEW, self.norm)
-        elif len(self._sums) == self._layout.blocks:
-            norms = self._sums.values()
-            self._release(self._view, SKIPPED if SKIPPED in norms else combined(norms))
+        elif len(self._sums) == self.blocks:
+            norm = math.sqrt(math.fsum(square for squares in self._squares.values() for square in squares))
+            self._release(self._view, SKIPPED if SKIPPED in self._sums.values() else norm)
 
     def _release(self, view: int, norm: float) -> None:
         if self.release != (view, norm):

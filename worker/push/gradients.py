@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -30,6 +30,7 @@ from paramserver.worker.device.outgoing import Outgoing, StagedGradient
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.parts import Part, Parts
 from paramserver.worker.push.group_step import ranges
+from paramserver.worker.tables.gradient import NO_ROWS, RowGradient, Rows, summed_rows
 from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.refusals import to_error
 
@@ -69,6 +70,7 @@ class PreparedGradient:
     kind: PushKind
     gradient: Values | None
     part: Part | None
+    rows: RowGradient = NO_ROWS
 
 
 class GradientPreparer:
@@ -89,6 +91,9 @@ class GradientPreparer:
         """The position of each buffer. Buffers have no gradient, so they are handled like frozen tensors."""
         if frozen or self._buffers:
             self._freeze([*frozen, *self._buffers] if self._buffers else frozen)
+        self._rows_norm = 0.0
+        self._factor = np.float32(1)
+        """Of the gradient being prepared: the norm of its rows, and the factor by which it was clipped."""
         self.counts = Counts()
         self.accumulated = 0
         """Number of gradients in the sum."""
@@ -120,11 +125,38 @@ class GradientPreparer:
         """Check one tensor of a step that is sent piecewise. Raises NonFinite if the model's policy says so."""
         self._finite(flat, (place,), step, "this tensor was not put; the model's policy is to reject it")
 
+    def rows(self, rows: Rows | None, *, partial: bool, step: int) -> RowGradient:
+        """Sum and check the rows of a step. Raises InvalidArgument, NonFinite."""
+        try:
+            return summed_rows(self._layout.spec, rows, partial=partial, step=step)
+        except errors.NonFinite:
+            self.counts.rejected += 1
+            raise
+
     def prepare(
-        self, gradients: Mapping[str, Any] | StagedGradient | None, *, partial: bool, step: int
+        self,
+        gradients: Mapping[str, Any] | StagedGradient | None,
+        *,
+        partial: bool,
+        step: int,
+        rows: RowGradient = NO_ROWS,
     ) -> PreparedGradient:
         """Copy and check what is to be pushed. `gradients` None: the accumulated sum, which is then empty again. Raises
         InvalidArgument, NonFinite, NormTooLarge."""
+        bounded = self._norms != Norms() and not rows.skips
+        self._rows_norm, self._factor = _norm(rows.flats()) if bounded else 0.0, np.float32(1)
+        no_tensors = gradients is None or (isinstance(gradients, Mapping) and not gradients)
+        if no_tensors and not self.accumulated and (not self._layout.elements or (partial and rows.batches)):
+            self._within_norms(np.empty(0, FLOAT), (), None, step)
+            taken = PreparedGradient(PushKind.EMPTY, None, self._trained)
+        else:
+            taken = self._dense(gradients, partial, step)
+        if rows.skips and taken.kind is not PushKind.SKIP:
+            self.counts.skipped += 1
+            return PreparedGradient(PushKind.SKIP, None, taken.part)
+        return taken if rows is NO_ROWS else replace(taken, rows=rows.scaled(self._factor))
+
+    def _dense(self, gradients: Mapping[str, Any] | StagedGradient | None, partial: bool, step: int) -> PreparedGradient:
         part = self._trained
         if isinstance(gradients, StagedGradient):
             return self._staged(gradients, step)
@@ -349,12 +381,15 @@ class GradientPreparer:
         clip, reject = self._norms.clip, self._norms.reject
         if clip is None and reject is None:
             return flat
-        norm = _norm(flat[span] for span in spans)
+        dense = _norm(flat[span] for span in spans)
+        norm = math.sqrt(dense * dense + self._rows_norm * self._rows_norm) if self._rows_norm else dense
         if reject is not None and not norm <= reject:
             self.counts.rejected += 1
+            in_tensors = not math.isfinite(dense) or dense > self._rows_norm
+            most = f"tensor {self._longest(flat, part)!r}" if in_tensors else "the rows of tables"
             raise errors.NormTooLarge(
                 f"gradient of step {step}: expected a norm of at most {reject:g}, received {norm:g}, most of it in "
-                f"tensor {self._longest(flat, part)!r}",
+                f"{most}",
                 "nothing was sent; this handle was opened with reject_norm",
                 norm=norm,
                 bound=reject,
@@ -364,7 +399,7 @@ class GradientPreparer:
             return flat
         self.counts.clipped += 1
         own = self._own()  # which may be `flat`
-        factor = np.float32(clip / norm)
+        factor = self._factor = np.float32(clip / norm)
         with np.errstate(all="ignore"):
             for span in spans:
                 np.multiply(flat[span], factor, out=own[span])

@@ -14,7 +14,7 @@ know: streams, the caller's threads.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -29,6 +29,7 @@ from paramserver.worker.pull.destination import Target
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import GradientPreparer
+from paramserver.worker.tables.gradient import NO_ROWS, Payloads, Rows
 from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.retry import check_timeout
 
@@ -105,6 +106,7 @@ class Handover:
         self._preparer = preparer
         self._control = control
         self._buffers: tuple[set[int], Flat | None] = set(), None
+        self._rows = NO_ROWS
         self._pieces = BlockProgress(layout)
         self._places = {tensor.name: layout.tensor_slice(at) for at, tensor in enumerate(layout.spec.tensors)}
         self._missing = dict.fromkeys(self._places)
@@ -151,7 +153,7 @@ class Handover:
                 self._send(whole)
 
     def finish(
-        self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None
+        self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None, rows: Rows | None = None
     ) -> Future[Tensors]:
         """Finish the step.
 
@@ -159,6 +161,7 @@ class Handover:
             partial: Allow missing tensors, as in `Model.push_pull`.
             timeout: Seconds, as in `Model.push_pull`.
             buffers: New values of buffers, as in `Model.push_pull`.
+            rows: The keys and gradients of each table, as in `Model.push_pull`. If they are rejected, the step stays open.
 
         Returns:
             A future of the weights after the step, like the future of `Model.push_pull`.
@@ -176,7 +179,8 @@ class Handover:
             if self._missing and not partial:
                 named = listed(f"tensor {name!r}: expected a gradient, received nothing" for name in self._missing)
                 raise InvalidArgument(named, "put() it, or finish(partial=True), which counts it as zeros")
-            if len(self._missing) == len(self._places) - len(self._preparer.frozen):
+            self._rows = self._preparer.rows(rows, partial=partial, step=self.step)
+            if len(self._missing) == len(self._places) - len(self._preparer.frozen) and not self._rows.batches:
                 raise InvalidArgument("no tensor was put", "expected at least one")
             if timeout is not None:
                 check_timeout(timeout, f"step {self.step}")
@@ -206,9 +210,10 @@ class Handover:
     def _positions(self, names: Collection[str]) -> set[int]:
         return {at for at, name in enumerate(self._places) if name in names} if names else set()
 
-    def _end(self, engine: Engine) -> None:
+    def _end(self, engine: Engine, rows: Sequence[Payloads] = ()) -> None:
         given, values = self._buffers
-        self._control.submit((self._positions(self._preparer.frozen) | self._positions(self._missing)) - given, values)
+        absent = (self._positions(self._preparer.frozen) | self._positions(self._missing)) - given
+        self._control.submit(absent, values, rows)
         engine.hand_over(self._pieces.open)
 
     def _check(self, name: str) -> None:

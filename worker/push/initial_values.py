@@ -28,6 +28,7 @@ from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.tables.loading import InitialRows, RowLoader
 from paramserver.worker.transport.network import Network, PushMethod
 from paramserver.worker.transport.refusals import LeaseGone, to_error
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
@@ -61,8 +62,9 @@ class Initializer:
     """Takes one model from created to open."""
 
     def __init__(
-        self, *, network: Network, cluster: Cluster, routes: Routes, catalogue: Catalogue, aside: Aside = apart
+        self, *, network: Network, cluster: Cluster, routes: Routes, catalogue: Catalogue, aside: Aside = apart, rows: InitialRows | None = None
     ) -> None:
+        self._rows = RowLoader(network, cluster, routes, aside, rows or {})
         self._network = network
         self._cluster = cluster
         self._routes = routes
@@ -118,6 +120,7 @@ class Initializer:
         sender = Sender(self._cluster, model, epoch, self._catalogue)
         try:
             await sender.send(self._network, self._routes, self._values, layout)
+            await self._rows.load(model, epoch)
             await self._catalogue.open(model, epoch)
         except (LeaseGone, NotFound) as error:
             self.state = error.cause

@@ -24,7 +24,7 @@ from paramserver.wire.identity import Metadata
 from paramserver.wire.tls import Certificates
 from paramserver.worker.environment import AUTO, transport_from_environment
 from paramserver.worker.transport.lanes import LanePushStream, ShutLanes
-from paramserver.worker.transport.network import Method, PushMethod, PushStream, StreamEnded
+from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded
 from paramserver.worker.transport.pull_lanes import PullLanes
 
 MESSAGE_BYTES_MAX = 8 << 20
@@ -76,6 +76,7 @@ RESPONSES: dict[Method, Callable[[bytes], Any]] = {
     Method.GATHER: pb.GatherResponse.FromString,
     Method.PUT_STATE: pb.PutStateResponse.FromString,
     Method.GET_STATE: pb.GetStateResponse.FromString,
+    Method.LOAD_ROWS: pb.LoadRowsResponse.FromString,
 }
 
 
@@ -120,7 +121,8 @@ class GrpcNetwork:
         )
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
-        method: Any = self._channel(address).unary_stream(PREFIX + "Data/Pull", request_serializer=_serialize)
+        name = PREFIX + READS[request.DESCRIPTOR.name]
+        method: Any = self._channel(address).unary_stream(name, request_serializer=_serialize)
 
         def ask(lane: int, key: bytes) -> GrpcPushStream:
             request.lane, request.lane_key = lane, key

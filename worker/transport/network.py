@@ -45,6 +45,11 @@ class Method(StrEnum):
     GATHER = "Data/Gather"
     PUT_STATE = "Data/PutState"
     GET_STATE = "Data/GetState"
+    LOAD_ROWS = "Data/LoadRows"
+
+
+READS = {"PullRequest": "Data/Pull", "LookupRequest": "Data/Lookup"}
+"""The calls that `Network.pull` makes, by the name of the request's message."""
 
 
 class PushMethod(StrEnum):
@@ -82,7 +87,7 @@ class Network(Protocol):
         """Open a stream. Raises Refusal if it is known already that the server cannot serve it."""
 
     def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
-        """The blocks that one Pull returns. Raises Refusal."""
+        """The frames that one call of READS returns. Raises Refusal."""
 
     def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         """`Announcement` messages, until the stream breaks (Refusal) or ends."""

@@ -27,7 +27,7 @@ from paramserver.wire.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
 from paramserver.wire.identity import Metadata
 from paramserver.worker.transport.channels import PREFIX, RESPONSES
-from paramserver.worker.transport.network import Method, PushMethod, StreamEnded
+from paramserver.worker.transport.network import READS, Method, PushMethod, StreamEnded
 
 
 def unavailable(why: str) -> Refusal:
@@ -288,7 +288,7 @@ class SimulatedNetwork:
         return SimulatedPushStream(Call(self._caller, node_of(address), method, None, self.metadata()))
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
-        async for data in self._replies(address, "Data/Pull", request, timeout_s):
+        async for data in self._replies(address, READS[request.DESCRIPTOR.name], request, timeout_s):
             yield decode_block(data)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:

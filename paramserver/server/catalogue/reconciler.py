@@ -263,6 +263,8 @@ class ShardReconciler:
                 blocks=shard.blocks,
                 placement_epoch=model.placement_epoch,
                 loaded=model.loaded,
+                part=model.shards.index(shard) if model.spec.tables else 0,
+                parts=len(model.shards) if model.spec.tables else 0,
             )
         if model.open and not confirmed.opened:
             return OpenShard(model=number, generation=generation, epoch=model.initialization.epoch)

@@ -216,14 +216,13 @@ def _blocks(machine: ShardMachine, blocks_max: int, only: int) -> Iterable[pb.Bl
     for model, shard in machine.shards.items():
         if only not in (0, model):
             continue
-        first = shard.info.create.first_block
         for index, block in enumerate(shard.published):
             if blocks_max == 0:
                 return
             blocks_max -= 1
             digest = block.digest_of(block.version)
             yield pb.BlockState(
-                model=model, block=first + index, version=block.version, digest=digest.hex() if digest else ""
+                model=model, block=shard.info.block_at(index), version=block.version, digest=digest.hex() if digest else ""
             )
 
 

@@ -286,7 +286,7 @@ class PushLane:
             self._arrived.go_on()
 
     def _offered(self, frame: PushFrame) -> None:
-        self._outbox.unanswered += 1
+        self._outbox.unanswered += not frame.more
         self._load.pushed(len(frame.payload))
 
     def _refuse(self, refusal: Refusal, *, at_once: bool = False) -> None:

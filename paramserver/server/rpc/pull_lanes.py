@@ -139,7 +139,7 @@ class PullLanes:
 class Replies:
     """The way of one pull's frames to its client. `lanes` None: its call."""
 
-    def __init__(self, request: pb.PullRequest, context: Context, lanes: PullLanes | None) -> None:
+    def __init__(self, request: pb.PullRequest | pb.LookupRequest, context: Context, lanes: PullLanes | None) -> None:
         self._request = request
         self._context = context
         self._lanes = lanes if request.lane else None

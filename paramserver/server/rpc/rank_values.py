@@ -18,7 +18,7 @@ from paramserver.server.known_answers import GROUPS
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
-from paramserver.server.shard.commands import encode
+from paramserver.server.shard.commands import Small, encode
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.rank_values import AddGathered, PutState, order_of
 from paramserver.server.shard.results import Answer, RejectReason
@@ -31,6 +31,8 @@ from paramserver.wire.listing import listed
 WAIT_MS_MAX = 10_000
 _REASONS = {
     RejectReason.VIEW: Reason.STALE_LEASE,
+    RejectReason.EPOCH: Reason.STALE_LEASE,
+    RejectReason.ALREADY_OPEN: Reason.ALREADY_OPEN,
     RejectReason.TOO_MANY: Reason.TOO_LARGE,
     RejectReason.UNKNOWN_MODEL: Reason.NOT_FOUND,
     RejectReason.GENERATION: Reason.NOT_FOUND,
@@ -97,17 +99,7 @@ class RankValuesService:
         """Returns once the command is applied here. Raises `Refusal`."""
         if not leader.serving(command.model, command.generation).shard.extended:
             self._check_all_nodes_know()
-        payload = encode(command)
-        outcome = await result_of(partial(leader.handle().propose, payload, crc32c(payload)))
-        if isinstance(outcome, Refused) and outcome.busy:
-            raise Refusal(Reason.BUSY, "the log is temporarily full", retry_after_ms=20)
-        if isinstance(outcome, Refused) and outcome.full:
-            raise disk_full(leader.group)
-        if not isinstance(outcome, Committed):
-            raise leader.not_leader()
-        answer = outcome.result
-        if not isinstance(answer, Answer) or not answer.ok:
-            raise Refusal(_REASONS.get(answer.reason, Reason.INVALID), answer.message)
+        await commit(leader, command)
 
     def _check_all_nodes_know(self) -> None:
         if nodes := listed((f"node {node}" for node in self._lacking(GROUPS)), ", "):
@@ -117,6 +109,21 @@ class RankValuesService:
                 "reachable since this server started",
                 hint=f"upgrade or start {nodes} with this server's version",
             )
+
+
+async def commit(leader: ShardLeader, command: Small) -> None:
+    """Returns once the command is applied at this leader. Raises `Refusal`."""
+    payload = encode(command)
+    outcome = await result_of(partial(leader.handle().propose, payload, crc32c(payload)))
+    if isinstance(outcome, Refused) and outcome.busy:
+        raise Refusal(Reason.BUSY, "the log is temporarily full", retry_after_ms=20)
+    if isinstance(outcome, Refused) and outcome.full:
+        raise disk_full(leader.group)
+    if not isinstance(outcome, Committed):
+        raise leader.not_leader()
+    answer = outcome.result
+    if not isinstance(answer, Answer) or not answer.ok:
+        raise Refusal(_REASONS.get(answer.reason, Reason.INVALID), answer.message)
 
 
 def _check_step(step: int) -> None:

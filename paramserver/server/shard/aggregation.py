@@ -19,7 +19,8 @@ from typing import Protocol
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.server.shard.encodings import EncodedBlock
-from paramserver.server.shard.open_sum import Complete, OpenSum, SumFailure, Summed
+from paramserver.server.shard.kinds import Sum, sum_of
+from paramserver.server.shard.open_sum import Complete, SumFailure, Summed
 from paramserver.server.shard.proposer import Proposer
 from paramserver.server.shard.releases import Releases
 from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, Updated
@@ -29,7 +30,6 @@ from paramserver.server.shard.streams import PushStream, StreamState
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus, PushFrame, PushKind
-from paramserver.wire.gradient_codecs import check_size
 from paramserver.wire.plan import decode_plan, disagreement
 from paramserver.wire.spec import Mode
 
@@ -46,7 +46,7 @@ class Round:
     index: int
     step: int
     view: int
-    sum: OpenSum
+    sum: Sum
     plan: bytes = b""
     clips: bool = False
     contributors: int = 0
@@ -92,7 +92,7 @@ class GradientAggregator:
         taken under one view must never get into a sum of the next."""
         self._leader = leader
         self._window = window
-        self._blocks = shard.info.create.blocks
+        self._blocks = shard.info.size
         self._versions: list[int] = [0] * self._blocks
         self._rounds: list[Round | None] = [None] * self._blocks
         self._lowest = 0
@@ -141,7 +141,7 @@ class GradientAggregator:
         stream.state = StreamState.OPEN
         self._want()
         lowest = min(self._versions)
-        hello = self._frame(self.info.create.first_block, lowest, lowest, BlockStatus.STREAM_OPEN)
+        hello = self._frame(self.info.block_at(0), lowest, lowest, BlockStatus.STREAM_OPEN)
         self._leader.effects.post(stream.sink.reply, replace(hello, holds=True))
         self.try_held(stream)
 
@@ -213,6 +213,8 @@ class GradientAggregator:
     def _judge(self, stream: PushStream, frame: PushFrame) -> bool:
         """True: the frame was taken or answered. False: it has to wait. Raises `Refusal`."""
         index = self._checked(frame)
+        if not frame.earlier and (joined := stream.joined(frame)) is not frame:
+            return joined is None or self._judge_joined(stream, joined)
         if frame.kind is PushKind.RELEASE:
             return self._release(stream, frame)
         version, step = self._versions[index], frame.step
@@ -249,6 +251,13 @@ class GradientAggregator:
             self._passed[stream.rank] = (step + 1, 0) if step == stream.hello.resumed_step else (step, step)
             self._leader.values_changed()
         return True
+
+    def _judge_joined(self, stream: PushStream, joined: PushFrame) -> bool:
+        """The stream holds the last of several frames. From now on it holds them as one."""
+        assert stream.held is not None
+        stream.held = joined, stream.held[1]
+        self.try_held(stream)
+        return False
 
     def _may_skip_gathers(self, rank: int, position: int) -> bool:
         """Whether the rank can be at this position without having joined every earlier gather."""
@@ -287,7 +296,7 @@ class GradientAggregator:
         if frame.hello is not None:
             raise invalid("hello", "one, as the first frame", "another one")
         if index is None:
-            last = info.create.first_block + self._blocks - 1
+            last = info.create.first_block + info.create.blocks - 1
             expected = f"{info.create.first_block} to {last} in this group"
             raise invalid("block", expected, frame.block, reason=Reason.NOT_FOUND)
         if frame.kind is PushKind.INITIAL:
@@ -296,7 +305,7 @@ class GradientAggregator:
         if frame.absent >> len(info.layout.tensors_in(frame.block)):
             raise invalid("absent", "one bit per tensor of the block", f"{frame.absent.bit_length()} bits")
         if frame.kind is PushKind.GRADIENT:
-            check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
+            sum_of(info, index).check(info, frame)
         elif len(frame.payload):
             raise invalid("payload", f"none with {frame.kind.name}", f"{len(frame.payload)} bytes")
         return index
@@ -317,9 +326,9 @@ class GradientAggregator:
         return self._leader.sum_window.take(self._bytes_of(index), always=lowest, later=self._leader.look_again)
 
     def _bytes_of(self, index: int) -> int:
-        """Memory for one contribution: sums are float32, whatever codec it arrived in."""
+        """What one contribution takes of the node's `SumWindow`."""
         info = self.info
-        return 4 * info.layout.block_elements(info.create.first_block + index)
+        return sum_of(info, index).window_bytes(info, info.block_at(index))
 
     def _free_window_space(self, round_: Round, size: int) -> None:
         round_.held_bytes -= size
@@ -346,7 +355,7 @@ class GradientAggregator:
         if round_ is None or round_.plan != frame.plan:  # a round with another plan has no contributor left
             info = self.info
             clips = decode_plan(frame.plan, info.create.spec).max_grad_norm is not None
-            open_sum = OpenSum(info, frame.block, frame.step, frame.plan, clips=clips)
+            open_sum = sum_of(info, index)(info, frame.block, frame.step, frame.plan, clips=clips)
             round_ = Round(index, frame.step, info.view.number, open_sum, frame.plan, clips)
             self._rounds[index] = round_
         open_round, rank = round_, stream.rank
@@ -388,8 +397,9 @@ class GradientAggregator:
         """Send the norm of a held sum to the ranks, which add up those of all blocks (S16 one-norm)."""
         if round_.summed is None or not round_.clips:
             return
-        block = self.info.create.first_block + round_.index
+        block = self.info.block_at(round_.index)
         frame = self._frame(block, round_.step, round_.step, BlockStatus.SUMMED, norm=round_.summed.norm)
+        frame = replace(frame, scalars=round_.summed.squares)
         for stream in streams:
             if stream.state is StreamState.OPEN:
                 self._leader.effects.post(stream.sink.reply, frame)
@@ -418,6 +428,11 @@ class GradientAggregator:
         self._drop_incomplete()  # the sum was complete until this contribution was rejected
 
     def _propose(self, round_: Round, complete: Complete) -> None:
+        if complete.more:
+            for piece in (replace(complete, more=()), *complete.more):
+                self._propose(round_, piece)
+            return
+
         def done(outcome: Outcome) -> None:
             self._handle_proposal(round_, complete, outcome)
 
@@ -499,7 +514,8 @@ class GradientAggregator:
             return
         if result.reason is RejectReason.HELD:
             self._leader.count("updates_held")
-            self._held.append(round_)
+            if round_ not in self._held:
+                self._held.append(round_)
             return
         self._leader.count("updates_refused")
         number = self.shard.info.view.number
@@ -568,7 +584,7 @@ class GradientAggregator:
     ) -> None:
         """Answer with the weights in `codec`, or without weights if it is None. Where apply has not encoded them, the
         sum thread does."""
-        block, encodings = self.info.create.first_block + index, state.encodings
+        block, encodings = self.info.block_at(index), state.encodings
         codec = None if codec is None else self.info.codec_of(block, codec)
 
         def reply(encoded: EncodedBlock | None) -> None:
@@ -624,7 +640,7 @@ class GradientAggregator:
         )
 
     def _out_of_order(self, frame: PushFrame, skipped: int) -> Refusal:
-        expected = self.info.create.first_block + skipped
+        expected = self.info.block_at(skipped)
         return Refusal(
             Reason.OUT_OF_ORDER,
             f"block {frame.block} of step {frame.step}: expected block {expected} before it",

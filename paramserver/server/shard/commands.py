@@ -15,6 +15,8 @@ For a model with parameter groups, an update is kind 4: as kind 1, with f64 norm
 u32 bytes of the mask of absent tensors at 80. Plan and mask follow the values. Its loaded values are kind 3; where
 there are more than six numbers, all of them follow the values instead.
 
+Kind 5 updates the rows of tables (`server/table/commands.py`).
+
 All others are two bytes and a `ShardCommand` of the .proto. Invariant: `decode(encode(c)) == c`; decoding checks every
 range before anything is used and raises only `CommandError`. Must not know: state, leaders, streams.
 """
@@ -115,7 +117,8 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateShard:
-    """The group owns blocks [first_block, first_block + blocks) of this model."""
+    """The group owns blocks [first_block, first_block + blocks) of this model, and part `part` of the `parts` into
+    which its tables are cut. A model without tables has no parts."""
 
     model: int
     generation: int
@@ -124,6 +127,19 @@ class CreateShard:
     blocks: int
     placement_epoch: int
     loaded: Loaded | None = None
+    part: int = 0
+    parts: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadRows:
+    """An encoded page of initial rows for the table at that position, under the init lease's `epoch`."""
+
+    model: int
+    generation: int
+    epoch: int
+    table: int
+    page: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,6 +221,7 @@ Small: TypeAlias = (
     | DeleteShard
     | AddGathered
     | PutState
+    | LoadRows
 )
 Command: TypeAlias = UpdateBlock | InitialBlock | Small
 Buffer: TypeAlias = npt.NDArray[np.uint8]
@@ -311,6 +328,7 @@ _PLAIN: dict[str, type[Any]] = {
     "unpin": UnpinShard,
     "add_gathered": AddGathered,
     "put_state": PutState,
+    "load_rows": LoadRows,
 }
 """By its name in `ShardCommand`: each command whose message has its fields. The others are written out below."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
@@ -324,6 +342,8 @@ def create_to_proto(command: CreateShard) -> pb.ShardCommand:
         first_block=command.first_block,
         blocks=command.blocks,
         placement_epoch=command.placement_epoch,
+        part=command.part,
+        parts=command.parts,
     )
     if command.loaded is None:
         return pb.ShardCommand(create=message)
@@ -525,4 +545,6 @@ def create_from_proto(command: pb.ShardCommand) -> CreateShard:
         blocks=message.blocks,
         placement_epoch=message.placement_epoch,
         loaded=loaded,
+        part=message.part,
+        parts=message.parts,
     )

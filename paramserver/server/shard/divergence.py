@@ -131,12 +131,11 @@ class DivergenceMonitor:
         self._digests.forget()
         self._sound_from = {}
         for model, shard in self._machine.shards.items():
-            first = shard.info.create.first_block
             for index, block in enumerate(shard.published):
-                self._sound_from[(model, first + index)] = block.version
+                self._sound_from[(model, shard.info.block_at(index))] = block.version
                 digest = block.digest_of(block.version)
                 if digest is not None and not self._leading:
-                    self._digests.tell((model, first + index, block.version), digest)
+                    self._digests.tell((model, shard.info.block_at(index), block.version), digest)
         if self.distrusted:
             self.distrusted = ""
             self._host.count("replicas_rebuilt")

@@ -97,7 +97,7 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stored:
-    """Initial values were taken."""
+    """Initial values were taken, or a piece of an update whose other pieces have yet to arrive."""
 
     model: int
     block: int

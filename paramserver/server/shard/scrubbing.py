@@ -57,7 +57,7 @@ class Scrubber:
         """Time passed; may be called at any rate."""
         elapsed_ms = 0 if self._last_ms is None else min(now_ms - self._last_ms, ELAPSED_MS_MAX)
         self._last_ms = now_ms
-        blocks = sum(shard.info.create.blocks for shard in self._machine.shards.values())
+        blocks = sum(shard.info.size for shard in self._machine.shards.values())
         self._owed = min(self._owed + blocks * elapsed_ms / self._period_ms, float(blocks))
         self._next()
 
@@ -92,7 +92,7 @@ class Scrubber:
         order = sorted(shards)
         if not order:
             return None
-        if model not in shards or index >= shards[model].info.create.blocks:
+        if model not in shards or index >= shards[model].info.size:
             model, index = next((each for each in order if each > model), order[0]), 0
         self._cursor = (model, index + 1)
         return model, index
@@ -101,7 +101,7 @@ class Scrubber:
 def check_block(shard: Shard, index: int) -> Finding:
     """Compare a block in memory with what was noted when it was computed."""
     create, block = shard.info.create, shard.published[index]
-    key = (create.model, create.first_block + index, block.version)
+    key = (create.model, shard.info.block_at(index), block.version)
     known = block.digest_of(block.version)
     for values, expected, name in (
         (block.weights, block.crc, "weights"),

@@ -9,11 +9,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from enum import Enum
 from typing import Protocol, TypeAlias
 
-from paramserver.wire.errors import Refusal
-from paramserver.wire.frames import BlockFrame, Hello, PushFrame
+from paramserver.wire.errors import Reason, Refusal, invalid
+from paramserver.wire.frames import BlockFrame, Hello, PushFrame, PushKind
+from paramserver.wire.spec import BLOCK_BYTES_MIN
+from paramserver.wire.table_frames import CONTRIBUTION_BYTES_MAX
 
 Admitted: TypeAlias = Callable[[], None]
 
@@ -116,6 +119,25 @@ class PushStream(Stream):
     position: tuple[int, int] | None = None
     doubted: PushFrame | None = None
     """The held frame, while the leader confirms that it still leads before it refuses it."""
+    _begun: tuple[PushFrame, ...] = ()
+    _begun_bytes = 0
+
+    def joined(self, frame: PushFrame) -> PushFrame | None:
+        """The frame with the earlier ones that it completes. None if it is continued: the stream then keeps it. Raises
+        `Refusal` if the frames do not belong together, or exceed the limit of a step."""
+        begun = self._begun
+        if not (frame.more or begun) or frame.kind is PushKind.RELEASE:
+            return frame
+        if frame.kind is not PushKind.GRADIENT or (begun and (frame.block, frame.step) != (begun[0].block, begun[0].step)):
+            raise invalid("more", "the rest of the same gradient", f"block {frame.block} of step {frame.step}")
+        self._begun_bytes += max(len(frame.payload), BLOCK_BYTES_MIN)
+        if self._begun_bytes > CONTRIBUTION_BYTES_MAX:
+            raise invalid("rows", f"at most {CONTRIBUTION_BYTES_MAX} bytes per step", "more", reason=Reason.TOO_LARGE)
+        if frame.more:
+            self._begun = (*begun, frame)
+            return None
+        self._begun, self._begun_bytes = (), 0
+        return replace(frame, earlier=begun)
 
 
 class InitialStream(Stream):

@@ -26,7 +26,17 @@ class Rule(IntEnum):
 
 
 def place(rule: Rule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:
-    """The shards of a new model over the groups in `held`, which hold so many bytes of weights."""
+    """The shards of a new model over the groups in `held`, which hold so many bytes of weights. A model with tables
+    has a shard in every group, and the position of a shard is the number of its part of the tables."""
+    shards = _of_blocks(rule, spec, model, held) if spec.tensors else ()
+    if not spec.tables:
+        return shards
+    groups, used, end = tuple(held), {shard.group for shard in shards}, Layout(spec).blocks
+    rotated = (groups[(i + model - 1) % len(groups)] for i in range(len(groups)))
+    return (*shards, *(Shard(group, end, 0) for group in rotated if group not in used))
+
+
+def _of_blocks(rule: Rule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:
     match rule:
         case Rule.EVEN:
             return _even(spec, model, tuple(held))

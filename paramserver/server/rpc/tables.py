@@ -1,0 +1,126 @@
+"""The calls `Lookup`, at any replica, and `LoadRows`, at a group's leader.
+
+A lookup first pulls the part's block, which has no elements, so it waits for versions and confirms consistency exactly
+as a pull does. It then reads the rows of that version on a worker thread (T3 lookups-change-nothing).
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Mapping
+from dataclasses import replace
+from functools import partial
+
+from paramserver.consensus.core.interface import GroupId
+from paramserver.server.messages import read
+from paramserver.server.rpc.calls import Context
+from paramserver.server.rpc.futures import result_of
+from paramserver.server.rpc.pull import Puller, Wanted, checked
+from paramserver.server.rpc.rank_values import commit
+from paramserver.server.rpc.read_budget import WritingRoom
+from paramserver.server.shard.commands import LoadRows
+from paramserver.server.shard.leader import ShardLeader
+from paramserver.server.table.shard import TableShard, buckets_of
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.checksum import crc32c
+from paramserver.wire.errors import Reason, Refusal, invalid
+from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
+from paramserver.wire.spec import TABLES_MAX
+from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, unpack_keys
+from paramserver.wire.tables.keys import Hashes, check_hashes
+
+LOOKUP_THREAD = "lookup"
+REQUEST_BYTES_MAX = 8 * (LOOKUP_KEYS_MAX + TABLES_MAX) + 1024
+PAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
+
+
+def check_lookup_bytes(data: bytes) -> None:
+    if len(data) > REQUEST_BYTES_MAX:
+        raise invalid("keys", f"at most {LOOKUP_KEYS_MAX} per request", f"a request of {len(data)} bytes")
+
+
+class Lookup:
+    """One call. The rows count toward `room` from before they are read until the last frame is written."""
+
+    def __init__(
+        self, request: pb.LookupRequest, puller: Puller, replicas: Mapping[GroupId, ShardLeader], room: WritingRoom
+    ) -> None:
+        which = request.WhichOneof("want")
+        if which is None:
+            raise invalid("want", "version or min_version", "neither")
+        wanted = Wanted(
+            group=request.group,
+            model=request.model,
+            generation=request.generation,
+            placement_epoch=request.placement_epoch,
+            blocks=(request.block,),
+            version=getattr(request, which),
+            exact=which == "version",
+            linearizable=request.linearizable,
+            bounded_ms=request.bounded_ms,
+        )
+        self._wanted = checked(wanted)
+        self._keys = request.keys
+        self._puller = puller
+        self._replicas = replicas
+        self._room = room
+
+    async def frames(self, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
+        """At least one frame, all of one version. Raises `Refusal` and `NoRoom`."""
+        async with contextlib.aclosing(self._puller.frames(self._wanted, time_left_s)) as pulled:
+            head = await anext(pulled)
+            replica = self._replicas.get(self._wanted.group)
+            shard = None if replica is None else replica.shard(self._wanted.model)
+            if replica is None or shard is None:
+                raise Refusal(Reason.NOT_READY, "the replica or the model was removed during the lookup")
+            if not isinstance(shard, TableShard) or head.block < shard.info.layout.blocks:
+                raise invalid("block", "the part of a model's tables", head.block)
+            hashes, size = self._checked_keys(shard)
+            async with self._room.room(size):
+                frames = await result_of(partial(replica.run, LOOKUP_THREAD, partial(_read, shard, hashes, head)))
+                if isinstance(frames, Refusal):
+                    raise frames
+                for frame in frames:
+                    yield frame
+
+    def _checked_keys(self, shard: TableShard) -> tuple[list[Hashes], int]:
+        tables = shard.info.create.spec.tables
+        try:
+            hashes = unpack_keys(len(tables), self._keys)
+        except ValueError as error:
+            raise invalid("keys", "the counts and hashes of all tables", str(error)) from None
+        size = sum(4 * table.dim * len(keys) for table, keys in zip(tables, hashes, strict=True))
+        if size > LOOKUP_BYTES_MAX:
+            raise invalid("keys", f"at most {LOOKUP_BYTES_MAX} bytes of rows", f"{size} bytes", reason=Reason.TOO_LARGE)
+        return hashes, size
+
+
+def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[BlockFrame] | Refusal:
+    for table, buckets, keys in zip(shard.info.create.spec.tables, buckets_of(shard.info), hashes, strict=True):
+        try:
+            check_hashes(table, keys, buckets)
+        except ValueError as error:
+            return invalid("keys", "ascending hashes of this group's part", str(error))
+    rows = shard.lookup(hashes, head.version)
+    if rows is None:
+        now = shard.published[-1].version
+        message = f"the rows of version {head.version} are no longer kept, now is {now}"
+        return Refusal(Reason.GONE, message, field="version", received=str(head.version), version=now)
+    data = rows.view("u1").data
+    payloads = [data[start : start + PAYLOAD_BYTES_MAX] for start in range(0, len(data), PAYLOAD_BYTES_MAX)]
+    return [replace(head, payload=payload, crc=crc32c(payload), scalars=()) for payload in payloads] or [head]
+
+
+async def load_rows(
+    leader_for: Callable[[bytes, GroupId, int], ShardLeader], request: pb.LoadRowsRequest, context: Context
+) -> pb.LoadRowsResponse:
+    """Commit one page of initial rows. The call may be repeated."""
+    command: LoadRows = read(LoadRows, request.load)
+    if len(command.page) > PAGE_BYTES_MAX:
+        raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
+    leader = leader_for(request.cluster, request.group, command.model)
+    # Only a model with tables shows that every replica knows the command.
+    if not isinstance(leader.serving(command.model, command.generation).shard, TableShard):
+        raise invalid("model", "a model with tables", "one without")
+    await commit(leader, command)
+    return pb.LoadRowsResponse()

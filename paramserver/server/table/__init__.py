@@ -1,0 +1,1 @@
+"""The part of a model's tables that one data group replicates."""

@@ -1,0 +1,96 @@
+"""The log command that updates the rows of a part: kind 5 of a data group's log.
+
+The merged rows of a step (`wire/table_frames.py`) may exceed one log entry, so they are cut into pieces. Each piece is
+a little-endian header of 128 bytes, its bytes of the rows, and the step's plan:
+
+    0 u8 kind   1 u8 format   2 u8 the model has parameter groups   4 u32 piece   8 u64 model   16 u32 generation
+    20 u32 block   24 u64 step   32 u64 view   40 u64 contributors   48 u32 count   52 u32 pieces
+    56 u32 CRC32C of all rows   60 u32 bytes of the plan   64 f64 norm   72 zeros
+
+A skipped step, and one in which no rank has rows, is an ordinary update of a block without elements.
+"""
+
+from __future__ import annotations
+
+import struct
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server.shard.commands import FORMAT, HEADER_BYTES, Grouped, UpdateBlock
+from paramserver.server.shard.errors import CommandError
+from paramserver.wire.frames import NO_NORM, PushKind, is_norm
+from paramserver.wire.table_frames import Bytes
+
+ROWS = 5
+_HEADER = struct.Struct("<BB?xIQIIQQQIIIId56x")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpdateRows(UpdateBlock):
+    """Piece `piece` of the `pieces` that take a part from version `step` to `step + 1` (T2 whole-steps)."""
+
+    piece: int
+    pieces: int
+    checksum: int
+    """Of the rows of all pieces. It keeps apart the pieces of two attempts at one step."""
+    plan: bytes = b""
+    norm: float = NO_NORM
+    rows: Bytes = b""
+
+    @property
+    def update_id(self) -> tuple[int, ...]:
+        """Equal for the pieces of one update."""
+        return self.step, self.view, self.contributors, self.pieces, self.checksum
+
+
+def header(command: UpdateRows) -> bytes:
+    return _HEADER.pack(
+        ROWS,
+        FORMAT,
+        command.grouped is not None,
+        command.piece,
+        command.model,
+        command.generation,
+        command.block,
+        command.step,
+        command.view,
+        command.contributors,
+        command.count,
+        command.pieces,
+        command.checksum,
+        len(command.plan),
+        command.norm,
+    )
+
+
+def encode_rows(command: UpdateRows) -> bytes:
+    return b"".join((header(command), command.rows, command.plan))
+
+
+def decode_rows(payload: Bytes) -> UpdateRows:
+    """The command; its rows are a view of `payload`. Raises `CommandError`."""
+    if len(payload) < HEADER_BYTES or payload[1] != FORMAT:
+        raise CommandError(f"{len(payload)} bytes are not an update of rows in format {FORMAT}")
+    _, _, grouped, piece, model, generation, block, step, view, *rest = _HEADER.unpack_from(payload)
+    contributors, count, pieces, checksum, plan_bytes, norm = rest
+    end = len(payload) - plan_bytes
+    if end < HEADER_BYTES or piece >= pieces or not is_norm(norm):
+        raise CommandError(f"piece {piece} of {pieces} with the norm {norm} and a plan of {plan_bytes} bytes")
+    plan = bytes(payload[end:])
+    return UpdateRows(
+        model=model,
+        generation=generation,
+        view=view,
+        block=block,
+        step=step,
+        kind=PushKind.GRADIENT,
+        contributors=contributors,
+        count=count,
+        elements=0,
+        grouped=Grouped(plan, norm=norm) if grouped else None,
+        piece=piece,
+        pieces=pieces,
+        checksum=checksum,
+        plan=plan,
+        norm=norm,
+        rows=memoryview(payload)[HEADER_BYTES:end],
+    )

@@ -1,0 +1,164 @@
+"""Merges the ranks' rows of one part and step, on the sum thread, and cuts the result into log commands.
+
+Rows with the same key are added over the fixed tree of ranks (S4 fixed-sum-tree). The result depends neither on the
+order of arrival nor on which other keys share the part.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import fields, replace
+from functools import reduce
+
+import numpy as np
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock
+from paramserver.server.shard.open_sum import Complete, SumFailure, Summed, check_crc
+from paramserver.server.shard.state import ShardInfo
+from paramserver.server.table.commands import UpdateRows, header
+from paramserver.server.table.shard import buckets_of
+from paramserver.wire.checksum import crc32c, joined_crc32c
+from paramserver.wire.codecs import Codec
+from paramserver.wire.errors import Reason, Refusal, invalid
+from paramserver.wire.frames import NO_NORM, PAYLOAD_BYTES_MAX, SKIPPED, PushFrame, PushKind
+from paramserver.wire.norms import exact_sum
+from paramserver.wire.spec import NonFinite
+from paramserver.wire.table_frames import Batches, cut, first_non_finite, joined, pack, unpack
+from paramserver.wire.tables.batches import merged, norms
+
+
+@dataclass(frozen=True, slots=True)
+class SummedRows(Summed):
+    """`pieces`: the commands without their headers, each with the CRC32C of its rows."""
+
+    pieces: tuple[tuple[Buffer, int], ...] = ()
+    plan: bytes = b""
+
+    def complete(self, norm: float = NO_NORM) -> Complete:
+        if norm == SKIPPED:
+            return Summed.complete(self, norm)
+        plan = self.plan
+        sizes = [len(buffer) - HEADER_BYTES - len(plan) for buffer, _ in self.pieces]
+        crcs = [crc for _, crc in self.pieces]
+        checksum = reduce(lambda crc, piece: joined_crc32c(crc, *piece), zip(crcs[1:], sizes[1:], strict=True), crcs[0])
+        shared = {field.name: getattr(self.command, field.name) for field in fields(UpdateBlock)}
+        command = UpdateRows(**shared, piece=0, pieces=len(sizes), checksum=checksum, plan=plan, norm=norm)
+        entries = []
+        for number, ((buffer, crc), size) in enumerate(zip(self.pieces, sizes, strict=True)):
+            head = header(replace(command, piece=number))
+            buffer.data[:HEADER_BYTES], buffer.data[HEADER_BYTES + size :] = head, plan
+            buffer.flags.writeable = False
+            crc = joined_crc32c(crc32c(head), crc, size)
+            entries.append(Complete(buffer.data, joined_crc32c(crc, crc32c(plan), len(plan)) if plan else crc))
+        return replace(entries[0], more=tuple(entries[1:]))
+
+
+class RowSum:
+    """`paramserver.server.shard.kinds.Sum` for the part of the tables."""
+
+    def __init__(self, info: ShardInfo, block: int, step: int, plan: bytes = b"", *, clips: bool = False) -> None:
+        self.abandoned = False
+        self._info = info
+        self._block = block
+        self._step = step
+        self._plan = plan
+        self._clips = clips
+        self._tables = info.create.spec.tables
+        self._skips = False
+        self._arrived: dict[int, Batches] = {}
+
+    @staticmethod
+    def check(info: ShardInfo, frame: PushFrame) -> None:
+        if frame.codec is not Codec.FP32:
+            raise invalid("codec", "FP32 for the rows of tables", frame.codec.name)
+
+    @staticmethod
+    def window_bytes(info: ShardInfo, block: int) -> int:
+        """The size of a contribution varies, and the stream has limited it before the window is asked."""
+        return PAYLOAD_BYTES_MAX
+
+    def take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None:
+        if self.abandoned:
+            return None
+        with np.errstate(all="ignore"):
+            try:
+                self._arrived[rank] = self._checked(rank, frame)
+            except Refusal as refusal:
+                return SumFailure(rank, refusal)
+            self._skips |= frame.kind is PushKind.SKIP
+            if len(self._arrived) < len(self._info.members):
+                return None
+            try:
+                return self._summed()
+            except Refusal as refusal:
+                return SumFailure(None, refusal)
+
+    def _checked(self, rank: int, frame: PushFrame) -> Batches:
+        if frame.kind is not PushKind.GRADIENT:
+            return [None] * len(self._tables)
+        frames = (*frame.earlier, frame)
+        for one in frames:
+            check_crc(rank, one)
+        try:
+            batches = unpack(self._tables, buckets_of(self._info), joined([one.payload for one in frames]))
+        except ValueError as error:
+            raise invalid("rows", "the sorted rows of this group's part", str(error)) from None
+        self._check_finite(batches, f"rank {rank}", rank)
+        return batches
+
+    def _summed(self) -> Summed:
+        by_rank, self._arrived = [self._arrived[rank] for rank in self._info.members], {}
+        if self._skips:
+            return Summed(self._command(PushKind.SKIP), None, 0, SKIPPED, False)
+        if all(batch is None for batches in by_rank for batch in batches):
+            return Summed(self._command(PushKind.EMPTY), None, 0, 0.0, False)
+        total = by_rank[0]
+        if len(by_rank) > 1:
+            by_table = zip(self._tables, zip(*by_rank, strict=True), strict=True)
+            total = [merged(table, own) if any(one is not None for one in own) else None for table, own in by_table]
+            self._check_finite(total, "the sum over all ranks", 0)
+        squares = self._squares(total) if self._clips else []
+        norm = math.sqrt(math.fsum(squares)) if all(map(math.isfinite, squares)) else SKIPPED
+        buffers = cut(pack(total), self._info.create.spec.block_bytes, head=HEADER_BYTES, tail=len(self._plan))
+        pieces = tuple((one, crc32c(one.data[HEADER_BYTES : len(one) - len(self._plan)])) for one in buffers)
+        exact = () if norm == SKIPPED else exact_sum(squares)
+        return SummedRows(self._command(PushKind.GRADIENT), None, 0, norm, False, exact, pieces, self._plan)
+
+    def _squares(self, batches: Batches) -> Sequence[float]:
+        """The squared norm of the mean gradient in each bucket, which does not depend on the number of groups."""
+        pairs = zip(self._tables, batches, strict=True)
+        means = [norm / self._info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)]
+        return [mean * mean for mean in means]
+
+    def _check_finite(self, batches: Batches, who: str, rank: int) -> None:
+        if self._info.create.spec.non_finite is NonFinite.ALLOW:
+            return
+        for table, batch in zip(self._tables, batches, strict=True):
+            if batch is not None and (found := first_non_finite(batch)) is not None:
+                what = f"{found[1]} from {who} in table {table.name!r} at key {found[0]} (step {self._step})"
+                raise Refusal(
+                    Reason.NON_FINITE,
+                    f"gradient: expected finite numbers, received {what}",
+                    field=table.name,
+                    expected="finite numbers",
+                    received=what,
+                    hint="check the loss; a worker may skip the whole step, or the model's policy may allow it",
+                    rank=rank,
+                )
+
+    def _command(self, kind: PushKind) -> UpdateBlock:
+        info = self._info
+        return UpdateBlock(
+            model=info.create.model,
+            generation=info.create.generation,
+            view=info.view.number,
+            block=self._block,
+            step=self._step,
+            kind=kind,
+            contributors=info.contributors,
+            count=info.count,
+            elements=0,
+            grouped=Grouped(self._plan) if info.create.spec.param_groups else None,
+        )

@@ -1,0 +1,213 @@
+"""The replicated state of a shard whose model has tables: its dense blocks, and one row store per table.
+
+The last block of the shard is the *part*. It has no elements, and its version is the step of all its stores (T1
+part-is-a-block). The pieces of an update are kept until all have arrived, and are then applied in one call (T2
+whole-steps). In a snapshot, the stores come first, then a u32 count of kept pieces, each after its u32 length.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from paramserver.consensus.storage.errors import StorageFull
+from paramserver.server.rows import snapshots
+from paramserver.server.rows.store import RowStore, StepGone, View, ViewLost
+from paramserver.server.shard.commands import LoadRows, UpdateBlock
+from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.state import Published, Shard, ShardInfo
+from paramserver.server.shard.step_state import Steps
+from paramserver.server.table.commands import UpdateRows, decode_rows, encode_rows
+from paramserver.wire.checksum import block_digest
+from paramserver.wire.errors import Refusal
+from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.norms import clip_divisor
+from paramserver.wire.plan import decode_plan, table_rates
+from paramserver.wire.table_frames import Bytes, joined, unpack
+from paramserver.wire.tables.keys import Hashes
+from paramserver.wire.tables.pages import Page
+
+_COUNT = struct.Struct("<I")
+
+
+def buckets_of(info: ShardInfo) -> list[range]:
+    """The buckets of each table that this shard stores."""
+    return [table.part(info.create.part, info.create.parts) for table in info.create.spec.tables]
+
+
+class TableShard(Shard):
+    """Only the apply thread changes it. Any thread may call `lookup`, and read `stores` and `pinned_views`."""
+
+    __slots__ = ("_buckets", "_lent", "_part", "_pieces", "_spill", "pinned_views", "stores")
+
+    def __init__(self, info: ShardInfo, spill: Path | None) -> None:
+        super().__init__(info)
+        self._spill = spill
+        self._part = info.create.blocks
+        """The index of the part among the shard's blocks."""
+        self._buckets = buckets_of(info)
+        self.stores: tuple[RowStore, ...] = ()
+        """In the order of the spec's tables."""
+        self.pinned_views: tuple[View, ...] = ()
+        """The stores at the pinned version, or at the one before until they reach it. Snapshots leave them out, so a
+        replica that was restored past the pin has none."""
+        self._pieces: dict[int, UpdateRows] = {}
+        self._lent: list[View] = []
+        self._start_over(0)
+
+    # --- initial rows
+
+    def _start_over(self, epoch: int) -> None:
+        tables = zip(self.info.create.spec.tables, self._buckets, strict=True)
+        self.stores = tuple(RowStore(table, buckets, step=self.info.first_version) for table, buckets in tables)
+        self.initialise(self._part, np.empty(0, FLOAT), epoch)
+
+    def load_rows(self, command: LoadRows) -> None:
+        tables = self.info.create.spec.tables
+        if command.table >= len(tables):
+            raise CommandError(f"the model has no table at position {command.table}")
+        try:
+            page = Page.decode(tables[command.table], joined([command.page]))
+            if command.epoch != self.private[self._part].initial_epoch:
+                self._start_over(command.epoch)
+            self.stores[command.table].load(page)
+        except ValueError as error:
+            raise CommandError(f"initial rows of table {tables[command.table].name!r}: {error}") from None
+
+    def open(self, epoch: int) -> None:
+        if epoch != self.private[self._part].initial_epoch:
+            self._start_over(epoch)  # any rows are from a client that lost its lease (M3 initial-values-once)
+        super().open(epoch)
+
+    # --- steps
+
+    def update(self, index: int, command: UpdateBlock) -> Published:
+        if index != self._part:
+            return super().update(index, command)
+        if not isinstance(command, UpdateRows):
+            raise CommandError("a gradient of a part without rows")
+        if any(kept.update_id != command.update_id for kept in list(self._pieces.values())[:1]):
+            self._pieces = {}  # the leader or the view changed before all pieces were logged
+        self._pieces[command.piece] = command
+        if len(self._pieces) < command.pieces:
+            return self.published[index]
+        pieces, self._pieces = self._pieces, {}
+        self.apply_rows(command, joined([pieces[number].rows for number in range(command.pieces)]))
+        return self._next_version(None if command.grouped is None else command.norm)
+
+    def apply_rows(self, command: UpdateRows, rows: memoryview) -> None:
+        """Advance every store by one step. Raises `CommandError` before any change."""
+        spec = self.info.create.spec
+        try:
+            plan, batches = decode_plan(command.plan, spec), unpack(spec.tables, self._buckets, rows)
+        except (Refusal, ValueError) as error:
+            raise CommandError(str(error)) from None
+        divisor = float(self.info.divisor)
+        if plan.max_grad_norm is not None and command.norm >= 0:
+            divisor *= clip_divisor(command.norm, plan.max_grad_norm)
+        rates = table_rates(spec, plan, self.info.steps.rate_at(command.step))
+        for store, batch, rate in zip(self.stores, batches, rates, strict=True):
+            if batch is None:
+                store.skip()
+            else:
+                store.apply([batch], divisor, rate)
+
+    def pass_over(self, index: int, norm: float | None = None) -> Published:
+        if index != self._part:
+            return super().pass_over(index, norm)
+        self._pieces = {}
+        for store in self.stores:
+            store.skip()
+        return self._next_version(norm)
+
+    def _next_version(self, norm: float | None) -> Published:
+        self._keep_pinned(self.info.steps)  # first, so that a reader that sees the version finds its views
+        return super().pass_over(self._part, norm)
+
+    def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
+        if index != self._part:
+            return super().state_digest(index, version, weights)
+        return block_digest(version, (memoryview(store.digest()) for store in self.stores), self.private[index].scalars)
+
+    # --- pins and reads
+
+    def set_steps(self, steps: Steps) -> None:
+        self._keep_pinned(steps)
+        super().set_steps(steps)
+
+    def _keep_pinned(self, steps: Steps) -> None:
+        """Keep the views that the pin needs (R4 pinned-step), and close all others."""
+        step, views = self.stores[0].step, self.pinned_views
+        wanted = None if steps.pin is None or step < steps.pin.step - 1 else min(step, steps.pin.step)
+        if wanted != (views[0].step if views else None):
+            self.pinned_views = tuple(store.view(self._spill) for store in self.stores) if wanted == step else ()
+            for view in views:
+                view.close()
+
+    def lookup(self, hashes: Sequence[Hashes], version: int) -> Flat | None:
+        """The rows of each table's keys at exactly that version, one table after another. None if it is not kept."""
+        tables = self.info.create.spec.tables
+        flat = np.empty(sum(len(keys) * table.dim for keys, table in zip(hashes, tables, strict=True)), FLOAT)
+        views, start = self.pinned_views, 0
+        for position, (keys, table) in enumerate(zip(hashes, tables, strict=True)):
+            if not len(keys):
+                continue
+            out = flat[start : start + len(keys) * table.dim].reshape(len(keys), table.dim)
+            start += out.size
+            try:
+                if views and views[0].step == version < self.stores[position].step - 1:
+                    out[:] = views[position].lookup(keys)
+                else:
+                    self.stores[position].lookup(keys, version, out)
+            except (StepGone, ViewLost):
+                return None
+        return flat
+
+    # --- snapshots
+
+    def capture_rest(self) -> Iterator[Bytes]:
+        views = self._lent = [store.view(self._spill) for store in self.stores]
+        return _dump(views, list(self._pieces.values()))
+
+    def restore_rest(self, take: Callable[[int], bytes]) -> None:
+        def count() -> int:
+            return int(_COUNT.unpack(take(_COUNT.size))[0])
+
+        tables = zip(self.info.create.spec.tables, self._buckets, strict=True)
+        self.stores = tuple(snapshots.restore(table, buckets, take) for table, buckets in tables)
+        pieces = [decode_rows(take(count())) for _ in range(count())]
+        self._pieces = {piece.piece: piece for piece in pieces}
+        self._keep_pinned(self.info.steps)
+
+    def end_lending(self) -> None:
+        super().end_lending()
+        views, self._lent = self._lent, []
+        for view in views:
+            view.close()
+
+    def drop(self) -> None:
+        super().drop()
+        self._keep_pinned(replace(self.info.steps, pin=None))
+
+    def weight_bytes(self) -> int:
+        return super().weight_bytes() if self.info.create.blocks else 0
+
+    def size_bytes(self) -> int:
+        rows = sum(store.memory_bytes for store in self.stores)
+        return super().size_bytes() + rows + sum(len(piece.rows) for piece in list(self._pieces.values()))
+
+
+def _dump(views: Sequence[View], pieces: Sequence[UpdateRows]) -> Iterator[Bytes]:
+    try:
+        for view in views:
+            yield from snapshots.dump(view)
+    except ViewLost as lost:  # the disk had no room for the old rows, or the snapshot was given up
+        raise StorageFull(str(lost)) from None
+    yield _COUNT.pack(len(pieces))
+    for piece in pieces:
+        data = encode_rows(piece)
+        yield _COUNT.pack(len(data)) + data

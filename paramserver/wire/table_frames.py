@@ -1,0 +1,111 @@
+"""The rows of one step, and the keys of a lookup, for all tables of one part, as bytes.
+
+Rows are a little-endian i64 per table, which is the length of its batch or -1 if the table has no gradient, followed by
+the batches, each padded to 8 bytes. A rank's contribution and the merged update in the log have the same format. Keys
+are a u64 count per table, followed by the hashes of all tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.wire.codecs import Codec, first_beyond
+from paramserver.wire.spec import BLOCK_BYTES_MIN, TABLES_MAX
+from paramserver.wire.tables.batches import Batch
+from paramserver.wire.tables.keys import Hashes, unhashed
+from paramserver.wire.tables.spec import TableSpec
+
+STEP_BYTES_MAX = 256 << 20
+"""The keys and gradients of the distinct rows that one rank may push per step, over all tables."""
+CONTRIBUTION_BYTES_MAX = STEP_BYTES_MAX + 16 * TABLES_MAX + BLOCK_BYTES_MIN
+"""The same with lengths and padding."""
+LOOKUP_KEYS_MAX = 1 << 17
+LOOKUP_BYTES_MAX = 8 << 20
+"""The keys of one request, and the rows of its response. The client splits a larger lookup."""
+
+Bytes: TypeAlias = bytes | memoryview
+Batches: TypeAlias = Sequence[Batch | None]
+"""One per table of the model. None: the table has no gradient, and its optimizer does not count the step."""
+
+_ABSENT = -1
+_WORD = 8
+
+
+def pack(batches: Batches) -> list[Bytes]:
+    """The buffers that make up the rows, without copying any."""
+    buffers: list[Bytes] = []
+    sizes = []
+    for batch in batches:
+        own = [] if batch is None else batch.buffers()
+        size = sum(map(len, own))
+        sizes.append(_ABSENT if batch is None else size)
+        buffers += [*own, bytes(-size % _WORD)]
+    return [np.array(sizes, "<i8").tobytes(), *buffers]
+
+
+def unpack(tables: Sequence[TableSpec], buckets: Sequence[range], data: memoryview) -> list[Batch | None]:
+    """The batches, as views of `data`. Raises ValueError unless they are sorted and within each table's `buckets`."""
+    at = _WORD * len(tables)
+    if len(data) < at:
+        raise ValueError(f"{len(data)} bytes cannot hold the lengths of {len(tables)} tables")
+    batches: list[Batch | None] = []
+    for table, owned, size in zip(tables, buckets, np.frombuffer(data, "<i8", len(tables)).tolist(), strict=True):
+        if not _ABSENT <= size <= len(data) - at:
+            raise ValueError(f"table {table.name!r} has a length of {size} bytes, and {len(data) - at} are left")
+        batches.append(None if size == _ABSENT else Batch.decode(table, data[at : at + size], owned))
+        at += 0 if size == _ABSENT else size + -size % _WORD
+    if at != len(data):
+        raise ValueError(f"the tables have {at} bytes, not {len(data)}")
+    return batches
+
+
+def first_non_finite(batch: Batch) -> tuple[int, float] | None:
+    """The key and the value of the first NaN or infinity in the gradients; None if all are finite."""
+    flat = batch.gradients.reshape(-1)
+    at = first_beyond(Codec.FP32, flat) if flat.size else None
+    if at is None:
+        return None
+    row = at // batch.gradients.shape[1]
+    return int(unhashed(batch.hashes[row : row + 1])[0]), float(flat[at])
+
+
+def cut(buffers: Iterable[Bytes], size: int, *, head: int = 0, tail: int = 0) -> list[npt.NDArray[np.uint8]]:
+    """Copy the buffers into pieces of `size` bytes. Each piece also has room for `head` bytes before and `tail` after."""
+    sources = [np.frombuffer(buffer, np.uint8) for buffer in buffers if len(buffer)]
+    total = sum(map(len, sources))
+    pieces = [np.empty(head + min(size, total - start) + tail, np.uint8) for start in range(0, total, size)]
+    done = 0
+    for source in sources:
+        while len(source):
+            number, offset = divmod(done, size)
+            count = min(size - offset, len(source))
+            pieces[number][head + offset : head + offset + count] = source[:count]
+            source, done = source[count:], done + count
+    return pieces
+
+
+def joined(pieces: Sequence[Bytes]) -> memoryview:
+    """The pieces as one aligned buffer. A single aligned piece is not copied."""
+    arrays = [np.frombuffer(piece, np.uint8) for piece in pieces]
+    if len(arrays) == 1 and not arrays[0].ctypes.data % _WORD:
+        return memoryview(pieces[0])
+    return np.concatenate(arrays).data
+
+
+def pack_keys(hashes: Sequence[Hashes]) -> bytes:
+    """`hashes`: one array per table of the model."""
+    return b"".join([np.array([len(one) for one in hashes], "<u8").data, *(one.data for one in hashes)])
+
+
+def unpack_keys(tables: int, data: bytes) -> list[Hashes]:
+    """Raises ValueError."""
+    words = np.frombuffer(data, "<u8")
+    counts = words[:tables].tolist()
+    if len(counts) != tables or tables + sum(counts) != len(words):
+        raise ValueError(f"{len(data)} bytes are not the keys of {tables} tables")
+    return [words[start:stop] for start, stop in pairwise(np.cumsum([tables, *counts]).tolist())]

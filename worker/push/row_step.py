@@ -1,0 +1,66 @@
+"""One group's share of a step of a model with tables: its dense blocks, followed by its part of the tables."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.worker.cluster.catalogue import Description, Shard
+from paramserver.worker.push.group_step import GroupStep
+
+
+def step_for(model: Description, shard: Shard) -> Callable[..., GroupStep]:
+    """The class that pushes a step to this shard's group."""
+    return partial(RowStep, model.shards.index(shard)) if model.parts else GroupStep
+
+
+class RowStep(GroupStep):
+    """The part counts as the group's last block. It is sent once the step is submitted, in one or more frames."""
+
+    def __init__(self, number: int, **fields: Any) -> None:
+        super().__init__(**fields)
+        self._number = number
+        self._block = self._layout.blocks + number
+        self._unacknowledged.add(self._block)
+        self._frames_sent = 0
+
+    def rewind(self) -> None:
+        super().rewind()
+        self._frames_sent = 0
+
+    def next_release(self) -> PushFrame | None:
+        frame = super().next_release()
+        return None if frame is None else replace(frame, block=self._block)
+
+    def next_frame(self) -> PushFrame | None:
+        frame, rows = super().next_frame(), self._control.rows
+        if frame is not None or self._cursor < self._end or rows is None or self._block not in self._unacknowledged:
+            return frame
+        payloads = rows[self._number] if rows and self.kind is not PushKind.SKIP else ()
+        if self._frames_sent >= max(1, len(payloads)):
+            return None
+        self._frames_sent += 1
+        new_frame = partial(PushFrame, block=self._block, step=self.step, plan=self._control.plan)
+        if not payloads:
+            return new_frame(kind=PushKind.SKIP if self.kind is PushKind.SKIP else PushKind.EMPTY)
+        payload, crc = payloads[self._frames_sent - 1]
+        return new_frame(payload=payload, crc=crc, more=self._frames_sent < len(payloads))
+
+    def handle_answer(self, frame: BlockFrame) -> bool:
+        if frame.block != self._block:
+            return super().handle_answer(frame)
+        if frame.step != self.step or frame.status in (BlockStatus.STREAM_OPEN, BlockStatus.RELEASED):
+            return False
+        if frame.status is BlockStatus.SUMMED:
+            self._control.summed(frame)
+            return False
+        self._check_version(frame)
+        if self._block not in self._unacknowledged:
+            return False
+        self._unacknowledged.discard(self._block)
+        self.duplicates += frame.status is BlockStatus.DUPLICATE
+        self._control.applied(frame)
+        return True

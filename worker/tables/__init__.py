@@ -1,0 +1,1 @@
+"""The client's side of embedding tables: lookups, row gradients and initial rows."""

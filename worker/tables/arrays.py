@@ -1,0 +1,71 @@
+"""Reads keys and rows from NumPy, CuPy and PyTorch arrays, and returns rows in the library of the keys."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.listing import listed
+from paramserver.wire.tables.keys import Keys
+from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.device.arrays import array_of, is_cupy
+from paramserver.worker.device.guard import guarded
+from paramserver.worker.errors import InvalidArgument
+
+_KEYS_HINT = "convert identifiers to 64-bit integers first, for example with a hash function"
+
+
+def check_names(field: str, given: object, tables: Sequence[TableSpec]) -> None:
+    """Raises InvalidArgument unless `given` is a mapping whose keys are names of these tables."""
+    if not isinstance(given, Mapping):
+        raise InvalidArgument(f"{field}: {type(given).__name__}", "expected a mapping with table names as its keys")
+    names = [table.name for table in tables]
+    if unknown := [repr(name) for name in given if name not in names]:
+        hint = f"its tables are {listed(map(repr, names), ', ')}" if names else "create the model with tables="
+        raise InvalidArgument(f"{field}: the model has no table {listed(unknown, ', ')}", hint)
+
+
+def keys_of(table: TableSpec, keys: Any) -> Keys:
+    """The keys as int64, in their shape. Unsigned 64-bit keys keep their bits. Raises InvalidArgument."""
+    where = f"keys of table {table.name!r}"
+    if isinstance(keys, np.ndarray) or is_cupy(keys) or hasattr(keys, "__dlpack__"):
+        array = array_of(f"{table.name} keys", keys)
+    else:
+        try:
+            array = np.asarray(keys)
+        except ValueError:
+            raise InvalidArgument(f"{where}: lists of different lengths", "flatten them into one list") from None
+    if array.size and array.dtype.kind not in "iu":
+        received = "strings" if array.dtype.kind in "SU" else str(array.dtype)
+        raise InvalidArgument(f"{where}: expected 64-bit integers, received {received}", _KEYS_HINT)
+    return array.astype(np.int64, copy=False)
+
+
+def pair_of(table: TableSpec, pair: object, what: str) -> tuple[Keys, Flat]:
+    """Flat keys and one float32 row per key. `what` names the rows. Raises InvalidArgument."""
+    if not isinstance(pair, tuple | list) or len(pair) != 2:
+        raise InvalidArgument(f"table {table.name!r}: {type(pair).__name__}", f"expected a pair of keys and {what}")
+    keys, rows = keys_of(table, pair[0]), array_of(f"{table.name} {what}", pair[1])
+    shape = (*keys.shape, table.dim)
+    if rows.shape != shape and (keys.size or rows.size):
+        cause = f"{what} of table {table.name!r}: expected shape {shape}, received shape {rows.shape}"
+        raise InvalidArgument(cause, f"pass one row of {table.dim} values per key")
+    if rows.size and rows.dtype.kind != "f":
+        raise InvalidArgument(f"{what} of table {table.name!r}: expected floats, received {rows.dtype}")
+    with np.errstate(all="ignore"):  # a value beyond float32 becomes infinite, and is judged as such
+        return keys.reshape(-1), np.ascontiguousarray(rows, FLOAT).reshape(-1, table.dim)
+
+
+def like(keys: Any, rows: Flat) -> Any:
+    """The rows in the library and on the device of the keys, if these are CuPy or PyTorch arrays."""
+    if is_cupy(keys):
+        with guarded("copying rows to the device"), keys.device:
+            return sys.modules["cupy"].asarray(rows)
+    torch = sys.modules.get("torch")  # a PyTorch tensor can only exist if the caller has imported PyTorch
+    if torch is not None and isinstance(keys, torch.Tensor):
+        return torch.from_numpy(rows).to(keys.device)
+    return rows

@@ -1,0 +1,111 @@
+"""The row gradients of one step: summed by key, checked before anything is sent (S10 whole-gradient-decisions), and cut
+into the frames of each part."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from numbers import Real
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from paramserver.wire.checksum import crc32c
+from paramserver.wire.layout import Flat
+from paramserver.wire.listing import listed
+from paramserver.wire.plan import FOLLOWS
+from paramserver.wire.spec import ModelSpec, NonFinite, float32, rate_problems
+from paramserver.wire.table_frames import STEP_BYTES_MAX, Batches, cut, first_non_finite, pack
+from paramserver.wire.tables import keys
+from paramserver.wire.tables.batches import Batch, summed
+from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker import errors
+from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.tables.arrays import check_names, pair_of
+
+Rows: TypeAlias = Mapping[str, Any]
+"""By table: a pair of keys and their gradients, or a `Batch` in which repeated keys are already summed."""
+Payloads: TypeAlias = Sequence[tuple[memoryview, int]]
+"""The frames of one part, each with its CRC32C."""
+
+
+@dataclass(frozen=True, slots=True)
+class RowGradient:
+    """`batches` is empty if no table has a gradient. `skips`: a value is not finite, and the policy skips the step."""
+
+    batches: Batches = ()
+    skips: bool = False
+
+    def flats(self) -> Iterator[Flat]:
+        return (batch.gradients.reshape(-1) for batch in self.batches if batch is not None)
+
+    def scaled(self, factor: np.float32) -> RowGradient:
+        if factor == 1:
+            return self
+        with np.errstate(all="ignore"):
+            batches = [None if one is None else replace(one, gradients=one.gradients * factor) for one in self.batches]
+        return replace(self, batches=batches)
+
+    def payloads(self, model: Description) -> list[Payloads]:
+        """A copy of the rows for each part, which is sent again unchanged after a failure (S12 encode-once)."""
+        return [self._payloads(model, part) for part in range(model.parts)] if self.batches else []
+
+    def _payloads(self, model: Description, part: int) -> Payloads:
+        shares = [
+            None if batch is None else batch[keys.cut(table, batch.hashes, table.part(part, model.parts))]
+            for table, batch in zip(model.spec.tables, self.batches, strict=True)
+        ]
+        return [(piece.data, crc32c(piece.data)) for piece in cut(pack(shares), model.spec.block_bytes)]
+
+
+NO_ROWS = RowGradient()
+
+
+def summed_rows(spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int) -> RowGradient:
+    """Raises InvalidArgument and NonFinite."""
+    if rows is None and not spec.tables:
+        return NO_ROWS
+    rows = {} if rows is None else rows
+    check_names("rows", rows, spec.tables)
+    if not partial and (missing := [repr(table.name) for table in spec.tables if table.name not in rows]):
+        raise InvalidArgument(
+            f"rows: no keys and gradients for table {listed(missing, ', ')}",
+            "pass rows={name: (keys, gradients)} for every table, or partial=True to leave a table unchanged",
+        )
+    if not rows:
+        return NO_ROWS
+    batches = [_batch(table, rows[table.name]) if table.name in rows else None for table in spec.tables]
+    size = sum(batch.nbytes for batch in batches if batch is not None)
+    if size > STEP_BYTES_MAX:
+        raise InvalidArgument(
+            f"rows of step {step}: the distinct keys and their gradients take {size:,} bytes, and the limit per rank "
+            f"and step is {STEP_BYTES_MAX:,}",
+            "nothing was sent; use smaller batches or more ranks",
+        )
+    for table, batch in zip(spec.tables, batches, strict=True) if spec.non_finite is not NonFinite.ALLOW else ():
+        if batch is not None and (found := first_non_finite(batch)) is not None:
+            if spec.non_finite is NonFinite.SKIP:
+                return RowGradient(skips=True)
+            cause = f"gradient of step {step}: {found[1]} in table {table.name!r} at key {found[0]}"
+            hint = "nothing was sent; the model's policy is to reject it"
+            raise errors.NonFinite(cause, hint, tensor=table.name, step=step)
+    return RowGradient(batches)
+
+
+def _batch(table: TableSpec, given: object) -> Batch:
+    if isinstance(given, Batch):
+        return given
+    flat_keys, gradients = pair_of(table, given, "gradients")
+    return summed(table, keys.distinct(flat_keys), gradients)
+
+
+def checked_rates(spec: ModelSpec, rates: Mapping[str, float]) -> tuple[float, ...]:
+    """The value of `Plan.table_rates`. Raises InvalidArgument."""
+    check_names("table_rates", rates, spec.tables)
+    for name, rate in rates.items():
+        if isinstance(rate, bool) or (not isinstance(rate, Real) and getattr(rate, "shape", None) != ()):
+            raise InvalidArgument(f"table_rates[{name!r}] is {rate!r}", "expected a number, the learning rate")
+        if problems := rate_problems(f"table_rates[{name!r}]", float(rate)):
+            raise InvalidArgument(listed(problems), "nothing was sent")
+    return tuple(float32(float(rates.get(table.name, FOLLOWS))) for table in spec.tables) if rates else ()

@@ -1,0 +1,173 @@
+"""Reads rows of tables from any replica, all at one version (T3 lookups-change-nothing).
+
+The keys are split into one request per part, or more if they exceed a request's limits. `Puller` chooses the replica
+for each request and retries it elsewhere.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+import numpy as np
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.checksum import crc32c
+from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.frames import BlockFrame
+from paramserver.wire.lanes import VERSION as LANE
+from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, pack_keys
+from paramserver.wire.tables.keys import Hashes, cut
+from paramserver.worker.cluster.catalogue import Shard
+from paramserver.worker.concurrency.tasks import all_of
+from paramserver.worker.errors import Gone, ProtocolError
+from paramserver.worker.pull.blocks import ChecksumMismatch
+from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, Want, _Order, _Silent
+
+LANE_BYTES = 128 << 10
+"""A response of this size is faster on a data connection (lane) than over gRPC."""
+REQUESTS_MAX = 16
+"""The requests of one lookup that are in flight at a time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """`rows`: for each table of the model, one row per hash."""
+
+    rows: Sequence[Flat]
+    version: int
+    age_ms: int
+
+
+@dataclass(slots=True)
+class _Request:
+    """Some keys of one part. `targets`: the bytes of the result that its response fills, in order."""
+
+    part: int
+    hashes: list[Hashes]
+    targets: list[memoryview] = field(default_factory=list)
+    keys: int = 0
+    size: int = 0
+    version: int = 0
+    age_ms: int = 0
+
+
+class RowReader(Puller):
+    """For one model handle."""
+
+    _seen = 0
+    """The highest version that a read of the newest rows has returned. Later ones do not go back."""
+
+    async def read(self, hashes: Sequence[Hashes], want: Want) -> Found:
+        """`hashes`: ascending, for each table of the model. The call has no time limit: the caller cancels it."""
+        tables = self._model().spec.tables
+        rows = [np.empty((len(keys), table.dim), FLOAT) for table, keys in zip(tables, hashes, strict=True)]
+        requests = list(self._requests(hashes, rows)) or [_Request(0, list(hashes))]
+        if want.version is not None:
+            await self._ask(requests, want)
+            return Found(rows, want.version, 0)
+        least = max(self._seen, want.min_version)
+        while True:
+            # Parts differ by at most one step, so those that are ahead usually still have the lowest version.
+            with contextlib.suppress(Gone):
+                await self._ask(requests, replace(want, min_version=least))
+                lowest, age_ms = min(one.version for one in requests), max(one.age_ms for one in requests)
+                least = max(least, *(one.version - 1 for one in requests))
+                await self._ask([one for one in requests if one.version > lowest], Want(lowest))
+                self._seen = max(self._seen, lowest)
+                return Found(rows, lowest, age_ms)
+
+    def _requests(self, hashes: Sequence[Hashes], rows: Sequence[Flat]) -> Iterator[_Request]:
+        model = self._model()
+        for part in range(model.parts):
+            request = _Request(part, [keys[:0] for keys in hashes])
+            for position, (table, keys) in enumerate(zip(model.spec.tables, hashes, strict=True)):
+                start, stop, _ = cut(table, keys, table.part(part, model.parts)).indices(len(keys))
+                while start < stop:
+                    room = min(LOOKUP_KEYS_MAX - request.keys, (LOOKUP_BYTES_MAX - request.size) // (4 * table.dim))
+                    share = slice(start, start := min(stop, start + room))
+                    request.hashes[position] = keys[share]
+                    request.targets.append(rows[position][share].reshape(-1).view(np.uint8).data)
+                    request.keys += share.stop - share.start
+                    request.size += len(request.targets[-1])
+                    if start < stop:
+                        yield request
+                        request = _Request(part, [keys[:0] for keys in hashes])
+            if request.keys:
+                yield request
+
+    async def _ask(self, requests: Sequence[_Request], want: Want) -> None:
+        waiting = iter(requests)
+
+        async def ask_in_turn() -> None:
+            for request in waiting:
+                shard = self._model().shards[request.part]
+                await self._piece(shard, {self._layout.blocks + request.part}, _Order(want, cast(Any, request), {}))
+                self.problems.pop(shard.group, None)
+
+        await all_of(ask_in_turn() for _ in requests[:REQUESTS_MAX])
+
+    async def _attempt(self, address: str, shard: Shard, missing: set[int], order: _Order, silence_s: float) -> None:
+        """Ask one replica. Every attempt overwrites all of the request's rows, so they never mix two versions."""
+        request, want = cast(_Request, order.target), order.want
+        frames = self._network.pull(address, self._message(shard, request, want), ATTEMPT_TIMEOUT_S)
+        targets, left, version = [one for one in reversed(request.targets) if len(one)], request.size, None
+        self._replicas.count_requested(address, request.size)
+        try:
+            async with contextlib.aclosing(frames):
+                while left or version is None:
+                    try:
+                        async with asyncio.timeout(silence_s):
+                            frame = await anext(frames, None)
+                    except TimeoutError:
+                        raise _Silent(f"{address} sent nothing for {silence_s:.2g} s") from None
+                    if frame is None:
+                        raise Refusal(Reason.NOT_READY, f"{address} ended the lookup early")
+                    _check(frame, want if version is None else Want(version), left)
+                    _copy(memoryview(frame.payload), targets)
+                    left, version, request.age_ms = left - len(frame.payload), frame.version, frame.age_ms
+        finally:
+            self._replicas.count_arrived(address, request.size)
+        request.version = version
+
+    def _message(self, shard: Shard, request: _Request, want: Want) -> pb.LookupRequest:
+        model = self._model()
+        message = pb.LookupRequest(
+            cluster=self._cluster.identity,
+            group=shard.group,
+            model=model.model,
+            generation=model.generation,
+            placement_epoch=model.placement_epoch,
+            block=self._layout.blocks + request.part,
+            keys=pack_keys(request.hashes),
+            linearizable=want.consistency.linearizable,
+            bounded_ms=want.consistency.bounded_ms,
+            lane=LANE if request.size >= LANE_BYTES else 0,
+        )
+        if want.version is not None:
+            message.version = want.version
+        else:
+            message.min_version = want.min_version
+        return message
+
+
+def _check(frame: BlockFrame, want: Want, left: int) -> None:
+    if not want.fits(frame.version) or len(frame.payload) > left:
+        received = f"{len(frame.payload)} bytes of rows at version {frame.version}"
+        raise ProtocolError(f"a server sent {received}", f"expected at most {left} bytes for {want}")
+    if crc32c(frame.payload) != frame.crc:
+        raise ChecksumMismatch(f"rows of version {frame.version} arrived corrupt", "they are requested again")
+
+
+def _copy(payload: memoryview, targets: list[memoryview]) -> None:
+    """Fill the targets, starting with the last one, and remove what was filled from the list."""
+    while len(payload):
+        target = targets.pop()
+        size = min(len(target), len(payload))
+        target[:size], payload = payload[:size], payload[size:]
+        if size < len(target):
+            targets.append(target[size:])
