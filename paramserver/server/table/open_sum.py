@@ -100,7 +100,7 @@ class RowSum:
             return [None] * len(self._tables)
         frames = (*frame.earlier, frame)
         for one in frames:
-            check_crc(rank, one)
+            check_crc(rank, one, crc32c(one.payload))
         try:
             batches = unpack(self._tables, buckets_of(self._info), joined([one.payload for one in frames]))
         except ValueError as error:
