@@ -6,7 +6,10 @@ push is not one, but for the streams that stand. Must not know: how any bound is
 
 from __future__ import annotations
 
+import contextlib
+import os
 from collections.abc import Sequence
+from pathlib import Path
 
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.server.config import FOLLOWER_BEHIND_BYTES, NodeConfig
@@ -20,6 +23,20 @@ CONNECTION_BYTES = 256 << 10
 """A connection, its read and write buffers in gRPC; those of the kernel count nowhere here."""
 SLACK_PERCENT = 25
 """What the allocator holds beside the state: buffers between two versions, holes."""
+
+
+def capacity(root: Path = Path("/")) -> int:
+    """The bytes of memory that this process may use: the machine's, or the lowest limit of its cgroups."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    with contextlib.suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            mount, name = ("memory", "memory.limit_in_bytes") if controllers else ("", "memory.max")
+            own = Path(path.lstrip("/"))
+            for group in (own, *own.parents) if controllers in ("", "memory") else ():
+                with contextlib.suppress(OSError, ValueError):  # "max" means no limit
+                    limits.append(int((root / "sys/fs/cgroup" / mount / group / name).read_text()))
+    return min(limits)
 
 
 def bound(

@@ -183,6 +183,7 @@ class Node:
                 durability=config.durability,
                 zone=config.zone,
                 protocol=config.protocol,
+                memory_capacity=memory.capacity(),
             ),
             addresses={**config.members, config.node: config.address},
             layout=layout(config.members, config.groups),

@@ -46,6 +46,7 @@ class Identity:
     durability: str
     zone: str = ""
     protocol: str = RAFT
+    memory_capacity: int = 0
 
 
 class AdminService:
@@ -126,6 +127,7 @@ class AdminService:
             directory=self._groups.directory,
             zone=me.zone,
             protocol=me.protocol,
+            memory_capacity=me.memory_capacity,
         )
         if request.picture:
             self._picture(status)

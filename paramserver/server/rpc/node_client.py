@@ -72,6 +72,7 @@ class GrpcNodeClient:
             observed,
             tuple(group for group in groups if group not in observed),
             {node: status.directory for node, status in answers.items()},
+            {node: status.memory_capacity for node, status in answers.items()},
         )
 
     async def look(self, group: GroupId) -> ObservedGroup:

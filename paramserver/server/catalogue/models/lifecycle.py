@@ -25,6 +25,8 @@ from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.mismatch import mismatch
 from paramserver.server.catalogue.models.table import load_problems
+from paramserver.server.catalogue.models.table_memory import check_memory
+from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
@@ -58,6 +60,8 @@ class LifecycleHost(ClientRequests, Protocol):
 
     def held(self, model: ModelId) -> bytes: ...
 
+    async def survey(self) -> Survey | None: ...
+
     def holder(self, session: SessionId) -> str: ...
 
     def lease_ends_in_ms(self, key: LeaseKey) -> int: ...
@@ -86,6 +90,7 @@ class Lifecycle:
             )
         if existing is None:
             self._check_all_nodes_know(spec)
+            await self._check_memory(spec)
         answer = await self._commit_spec(caller, CreateModel(spec))
         return await self._complete(reconciler, answer.value)
 
@@ -98,6 +103,7 @@ class Lifecycle:
             raise Refusal(Reason.INVALID, problems)
         spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
+        await self._check_memory(spec)
         try:
             answer = await self._commit_spec(caller, LoadModel(spec, loaded))
         except NotApplied as refused:
@@ -155,6 +161,11 @@ class Lifecycle:
                     field="spec",
                     hint=f"upgrade or start {lacking} with this server's version, then create the model",
                 )
+
+    async def _check_memory(self, spec: ModelSpec) -> None:
+        if spec.tables and (survey := await self._leader.survey()) is not None:
+            others = (model.spec for model in self._machine.models.values())
+            check_memory(spec, others, survey, len(self._machine.groups) - 1)
 
     async def _commit_spec(self, caller: Caller, command: CreateModel | LoadModel) -> Answer:
         try:

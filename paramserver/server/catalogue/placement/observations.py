@@ -80,6 +80,8 @@ class Survey:
     groups: Mapping[GroupId, ObservedGroup]
     silent: tuple[GroupId, ...] = ()
     directories: Mapping[NodeId, int] = field(default_factory=dict)
+    memory: Mapping[NodeId, int] = field(default_factory=dict)
+    """The bytes of memory that each node may use; 0 if it does not know."""
 
 
 @dataclass(frozen=True, slots=True)
