@@ -12,9 +12,9 @@ from paramserver.worker.cluster.catalogue import Description, Shard
 from paramserver.worker.push.group_step import GroupStep
 
 
-def step_for(model: Description, shard: Shard) -> Callable[..., GroupStep]:
-    """The class that pushes a step to this shard's group."""
-    return partial(RowStep, model.shards.index(shard)) if model.parts else GroupStep
+def step_for(model: Description, shard: Shard, dense: Callable[..., GroupStep]) -> Callable[..., GroupStep]:
+    """The class that pushes a step to this shard's group. `dense`: the one for a model without tables."""
+    return partial(RowStep, model.shards.index(shard)) if model.parts else dense
 
 
 class RowStep(GroupStep):

@@ -175,7 +175,11 @@ class GradientAggregator:
             return
         frame, admitted = stream.held
         try:
-            settled = self._judge(stream, frame)
+            if frame.more:
+                self._checked(frame)
+            if (joined := stream.joined(frame)) is not None:
+                stream.held = (frame := joined), admitted
+            settled = joined is None or self._judge(stream, frame)
         except Refusal as refusal:
             if refusal.reason in OF_OLD_STATE and not confirmed:
                 self._confirm_leadership(stream, frame)
@@ -213,8 +217,6 @@ class GradientAggregator:
     def _judge(self, stream: PushStream, frame: PushFrame) -> bool:
         """True: the frame was taken or answered. False: it has to wait. Raises `Refusal`."""
         index = self._checked(frame)
-        if not frame.earlier and (joined := stream.joined(frame)) is not frame:
-            return joined is None or self._judge_joined(stream, joined)
         if frame.kind is PushKind.RELEASE:
             return self._release(stream, frame)
         version, step = self._versions[index], frame.step
@@ -251,13 +253,6 @@ class GradientAggregator:
             self._passed[stream.rank] = (step + 1, 0) if step == stream.hello.resumed_step else (step, step)
             self._leader.values_changed()
         return True
-
-    def _judge_joined(self, stream: PushStream, joined: PushFrame) -> bool:
-        """The stream holds the last of several frames. From now on it holds them as one."""
-        assert stream.held is not None
-        stream.held = joined, stream.held[1]
-        self.try_held(stream)
-        return False
 
     def _may_skip_gathers(self, rank: int, position: int) -> bool:
         """Whether the rank can be at this position without having joined every earlier gather."""

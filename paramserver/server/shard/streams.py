@@ -8,7 +8,7 @@ stream ends; a stream ends at most once, and gets no reply after that. Must not 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from enum import Enum
 from typing import Protocol, TypeAlias
@@ -119,7 +119,7 @@ class PushStream(Stream):
     position: tuple[int, int] | None = None
     doubted: PushFrame | None = None
     """The held frame, while the leader confirms that it still leads before it refuses it."""
-    _begun: tuple[PushFrame, ...] = ()
+    _begun: Sequence[PushFrame] = ()
     _begun_bytes = 0
 
     def joined(self, frame: PushFrame) -> PushFrame | None:
@@ -137,7 +137,7 @@ class PushStream(Stream):
             self._begun = (*begun, frame)
             return None
         self._begun, self._begun_bytes = (), 0
-        return replace(frame, earlier=begun)
+        return replace(frame, earlier=tuple(begun))
 
 
 class InitialStream(Stream):
