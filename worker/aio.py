@@ -219,7 +219,18 @@ class Client:
         )
         norms = Norms(clip_norm, reject_norm)
         opening = self._client._start_model(
-            name, tensors, given, rank, initial, codec, weights_codec, norms, frozen, timeout, max_grad_norm, initial_rows
+            name,
+            tensors,
+            given,
+            rank,
+            initial,
+            codec,
+            weights_codec,
+            norms,
+            frozen,
+            timeout,
+            max_grad_norm,
+            initial_rows,
         )
         return Model(await settled(opening))
 
@@ -481,7 +492,14 @@ class Model:
         """
         return await settled(
             self._model.push(
-                gradients, step=step, partial=partial, timeout=timeout, hyperparameters=hyperparameters, buffers=buffers, rows=rows, table_rates=table_rates
+                gradients,
+                step=step,
+                partial=partial,
+                timeout=timeout,
+                hyperparameters=hyperparameters,
+                buffers=buffers,
+                rows=rows,
+                table_rates=table_rates,
             )
         )
 
@@ -667,7 +685,12 @@ class Handover:
         self._handover.put(name, gradient)
 
     async def finish(
-        self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None, rows: Rows | None = None
+        self,
+        *,
+        partial: bool = False,
+        timeout: float | None = None,
+        buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
     ) -> Tensors:
         """Finish the step and return the updated weights. After a cancellation, `Model.wait` continues the step.
 

@@ -34,7 +34,9 @@ class Table:
         It takes the same arguments and raises the same errors as [`paramserver.Table.lookup`][].
         """
         later = self._table.lookup_later
-        return await settled(later(keys, version=version, min_version=min_version, consistency=consistency, timeout=timeout))
+        return await settled(
+            later(keys, version=version, min_version=min_version, consistency=consistency, timeout=timeout)
+        )
 
 
 class Tables(Mapping[str, Table]):
@@ -66,4 +68,6 @@ class Tables(Mapping[str, Table]):
         It takes the same arguments and raises the same errors as [`paramserver.Tables.lookup`][].
         """
         later = self._tables.lookup_later
-        return await settled(later(keys, version=version, min_version=min_version, consistency=consistency, timeout=timeout))
+        return await settled(
+            later(keys, version=version, min_version=min_version, consistency=consistency, timeout=timeout)
+        )

@@ -7,9 +7,9 @@ through the constructor, so the simulator tests the wiring that users run. Must 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from pathlib import Path
 
 import grpc
-from pathlib import Path
 
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import NodeRuntime

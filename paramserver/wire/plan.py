@@ -85,8 +85,8 @@ def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> Plan:
 
 
 def table_rates(spec: ModelSpec, plan: Plan, changed: float | None) -> list[float]:
-    """The learning rate of each table in a step: the plan's, or else the table's own, scaled by the ratio of the model's
-    rate in this step to its rate in the spec. `changed`: the rate that `set_learning_rate` gave the step."""
+    """The learning rate of each table in a step: the plan's, or else the table's own, scaled as the model's rate is
+    relative to the spec. `changed`: the rate that `set_learning_rate` gave the step."""
     first = (spec.param_groups or (spec.optimizer,))[0].learning_rate
     now = changed if changed is not None else plan.groups[0].learning_rate if plan.groups else first
 

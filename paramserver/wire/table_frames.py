@@ -75,7 +75,7 @@ def first_non_finite(batch: Batch) -> tuple[int, float] | None:
 
 
 def cut(buffers: Iterable[Bytes], size: int, *, head: int = 0, tail: int = 0) -> list[npt.NDArray[np.uint8]]:
-    """Copy the buffers into pieces of `size` bytes. Each piece also has room for `head` bytes before and `tail` after."""
+    """Copy the buffers into pieces of `size` bytes. Each piece has room for `head` bytes before and `tail` after."""
     sources = [np.frombuffer(buffer, np.uint8) for buffer in buffers if len(buffer)]
     total = sum(map(len, sources))
     pieces = [np.empty(head + min(size, total - start) + tail, np.uint8) for start in range(0, total, size)]

@@ -80,7 +80,8 @@ def test_two_ranks_train_several_tables_like_the_reference(client):
         assert all(rows[name].tobytes() == one.lookup(keys, version).tobytes() for name, one in references.items())
     with pytest.raises(errors.Gone, match="version 3"):
         reader.tables["users"].lookup(keys, version=3)
-    assert references["items"].counts["rows evicted"] and references["users"].counts["keys filtered"]
+    assert references["items"].counts["rows evicted"]
+    assert references["users"].counts["keys filtered"]
 
 
 def test_a_model_may_have_only_tables_and_prefetches_the_next_step(client):

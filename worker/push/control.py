@@ -30,7 +30,7 @@ class StepControl:
         self.buffers: Flat | None = None
         """The elements that follow the trained ones, valid for the buffers that are not absent."""
         self.rows: Sequence[Payloads] | None = None
-        """What each part of the tables is sent, or nothing if the rank has no rows. None until the step is submitted."""
+        """The frames for each part of the tables, if the rank has rows. None until the step is submitted."""
         self.blocks = layout.blocks
         """The number of blocks that take the step, including the parts of the tables."""
         self.changed: Callable[[], None] = lambda: None
@@ -94,7 +94,7 @@ class StepControl:
         elif self._applied:
             # The block may have been released in an earlier view, whose sums were different.
             self._release(ANY_VIEW, self.norm)
-        elif len(self._sums) == self.blocks:
+        elif self._sums and len(self._sums) == self.blocks:
             norm = math.sqrt(math.fsum(square for squares in self._squares.values() for square in squares))
             self._release(self._view, SKIPPED if SKIPPED in self._sums.values() else norm)
 

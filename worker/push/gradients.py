@@ -156,7 +156,9 @@ class GradientPreparer:
             return PreparedGradient(PushKind.SKIP, None, taken.part)
         return taken if rows is NO_ROWS else replace(taken, rows=rows.scaled(self._factor))
 
-    def _dense(self, gradients: Mapping[str, Any] | StagedGradient | None, partial: bool, step: int) -> PreparedGradient:
+    def _dense(
+        self, gradients: Mapping[str, Any] | StagedGradient | None, partial: bool, step: int
+    ) -> PreparedGradient:
         part = self._trained
         if isinstance(gradients, StagedGradient):
             return self._staged(gradients, step)

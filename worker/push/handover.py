@@ -153,7 +153,12 @@ class Handover:
                 self._send(whole)
 
     def finish(
-        self, *, partial: bool = False, timeout: float | None = None, buffers: Mapping[str, Any] | None = None, rows: Rows | None = None
+        self,
+        *,
+        partial: bool = False,
+        timeout: float | None = None,
+        buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
     ) -> Future[Tensors]:
         """Finish the step.
 
@@ -161,7 +166,7 @@ class Handover:
             partial: Allow missing tensors, as in `Model.push_pull`.
             timeout: Seconds, as in `Model.push_pull`.
             buffers: New values of buffers, as in `Model.push_pull`.
-            rows: The keys and gradients of each table, as in `Model.push_pull`. If they are rejected, the step stays open.
+            rows: The keys and gradients of each table, as in `Model.push_pull`.
 
         Returns:
             A future of the weights after the step, like the future of `Model.push_pull`.

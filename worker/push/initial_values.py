@@ -62,7 +62,14 @@ class Initializer:
     """Takes one model from created to open."""
 
     def __init__(
-        self, *, network: Network, cluster: Cluster, routes: Routes, catalogue: Catalogue, aside: Aside = apart, rows: InitialRows | None = None
+        self,
+        *,
+        network: Network,
+        cluster: Cluster,
+        routes: Routes,
+        catalogue: Catalogue,
+        aside: Aside = apart,
+        rows: InitialRows | None = None,
     ) -> None:
         self._rows = RowLoader(network, cluster, routes, aside, rows or {})
         self._network = network

@@ -224,7 +224,10 @@ def _blocks(machine: ShardMachine, blocks_max: int, only: int) -> Iterable[pb.Bl
             blocks_max -= 1
             digest = block.digest_of(block.version)
             yield pb.BlockState(
-                model=model, block=shard.info.block_at(index), version=block.version, digest=digest.hex() if digest else ""
+                model=model,
+                block=shard.info.block_at(index),
+                version=block.version,
+                digest=digest.hex() if digest else "",
             )
 
 

@@ -112,7 +112,7 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
 
 
 async def load_rows(
-    leader_for: Callable[[bytes, GroupId, int], ShardLeader], request: pb.LoadRowsRequest, context: Context
+    leader_for: Callable[[bytes, GroupId, int], ShardLeader], request: pb.LoadRowsRequest, _: Context
 ) -> pb.LoadRowsResponse:
     """Commit one page of initial rows. The call may be repeated."""
     command: LoadRows = read(LoadRows, request.load)

@@ -128,7 +128,9 @@ class PushStream(Stream):
         begun = self._begun
         if not (frame.more or begun) or frame.kind is PushKind.RELEASE:
             return frame
-        if frame.kind is not PushKind.GRADIENT or (begun and (frame.block, frame.step) != (begun[0].block, begun[0].step)):
+        if frame.kind is not PushKind.GRADIENT or (
+            begun and (frame.block, frame.step) != (begun[0].block, begun[0].step)
+        ):
             raise invalid("more", "the rest of the same gradient", f"block {frame.block} of step {frame.step}")
         self._begun_bytes += max(len(frame.payload), BLOCK_BYTES_MIN)
         if self._begun_bytes > CONTRIBUTION_BYTES_MAX:

@@ -70,12 +70,12 @@ class RowSum:
         self._arrived: dict[int, Batches] = {}
 
     @staticmethod
-    def check(info: ShardInfo, frame: PushFrame) -> None:
+    def check(_info: ShardInfo, frame: PushFrame, /) -> None:
         if frame.codec is not Codec.FP32:
             raise invalid("codec", "FP32 for the rows of tables", frame.codec.name)
 
     @staticmethod
-    def window_bytes(info: ShardInfo, block: int) -> int:
+    def window_bytes(_info: ShardInfo, _block: int, /) -> int:
         """The size of a contribution varies, and the stream has limited it before the window is asked."""
         return PAYLOAD_BYTES_MAX
 
@@ -129,7 +129,9 @@ class RowSum:
     def _squares(self, batches: Batches) -> Sequence[float]:
         """The squared norm of the mean gradient in each bucket, which does not depend on the number of groups."""
         pairs = zip(self._tables, batches, strict=True)
-        means = [norm / self._info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)]
+        means = [
+            norm / self._info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)
+        ]
         return [mean * mean for mean in means]
 
     def _check_finite(self, batches: Batches, who: str, rank: int) -> None:

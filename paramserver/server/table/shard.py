@@ -204,7 +204,7 @@ class TableShard(Shard):
 def _dump(views: Sequence[View], pieces: Sequence[UpdateRows]) -> Iterator[Bytes]:
     try:
         for view in views:
-            yield from snapshots.dump(view)
+            yield from map(memoryview, snapshots.dump(view))
     except ViewLost as lost:  # the disk had no room for the old rows, or the snapshot was given up
         raise StorageFull(str(lost)) from None
     yield _COUNT.pack(len(pieces))

@@ -60,7 +60,7 @@ class LifecycleHost(ClientRequests, Protocol):
 
     def held(self, model: ModelId) -> bytes: ...
 
-    async def survey(self) -> Survey | None: ...
+    async def survey(self) -> Survey: ...
 
     def holder(self, session: SessionId) -> str: ...
 
@@ -163,7 +163,8 @@ class Lifecycle:
                 )
 
     async def _check_memory(self, spec: ModelSpec) -> None:
-        if spec.tables and (survey := await self._leader.survey()) is not None:
+        if spec.tables:
+            survey = await self._leader.survey()
             others = (model.spec for model in self._machine.models.values())
             check_memory(spec, others, survey, len(self._machine.groups) - 1)
 

@@ -25,8 +25,9 @@ def check_memory(spec: ModelSpec, others: Iterable[ModelSpec], survey: Survey, g
             reserved = f", of which the tables of other models may take {_gb(taken)}" if taken else ""
             raise Refusal(
                 Reason.INVALID,
-                f"table {largest.name!r} with max_rows={largest.max_rows} does not fit in memory: when full, the tables "
-                f"of model {spec.name!r} need {_gb(needed)} on node {node}, which has {_gb(capacity)}{reserved}",
+                f"table {largest.name!r} with max_rows={largest.max_rows} does not fit in memory: when full, the "
+                f"tables of model {spec.name!r} need {_gb(needed)} on node {node}, which has {_gb(capacity)}"
+                f"{reserved}",
                 field="max_rows",
                 hint="lower max_rows or dim, use rowwise_adagrad, delete other models, or add nodes or memory",
             )
