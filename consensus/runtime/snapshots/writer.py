@@ -318,12 +318,13 @@ class SnapshotWriter:
         keep_from, held, keep_bytes = meta.index + 1, 0, options.keep_bytes_max
         if options.has_shrunk(self._largest_bytes, meta.size_bytes):
             keep_bytes = min(keep_bytes, meta.size_bytes)  # the tail is mostly about what was deleted
+        transfer_bytes = max(options.transfer_keep_bytes_max, options.keep_transfer_multiple * meta.size_bytes)
         for index, size in reversed(self._sizes):
             if index > meta.index:
                 continue
             held += size
             wanted = needed is not None and index >= needed
-            if held > (options.transfer_keep_bytes_max if wanted else keep_bytes):
+            if held > (transfer_bytes if wanted else keep_bytes):
                 break
             keep_from = index
         return keep_from

@@ -17,6 +17,7 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.state import Shard
 from paramserver.wire.checksum import crc32c
 
+SCRUB_THREAD = "scrub"
 BLOCKS_A_TURN = 8
 ELAPSED_MS_MAX = 5000
 """A longer pause counts as this long."""
@@ -29,6 +30,8 @@ class Finding:
     key: Key
     digest: bytes | None
     wrong: str = ""
+    rest: Callable[[], str] | None = None
+    """A check that is too long for the apply thread. It returns `wrong`."""
 
 
 class Scrubber:
@@ -70,6 +73,9 @@ class Scrubber:
         self._threads.run(APPLY_THREAD, lambda: self.look(turns), self._looked)
 
     def _looked(self, findings: list[Finding]) -> None:
+        if any(finding.rest for finding in findings):
+            self._threads.run(SCRUB_THREAD, lambda: [_finished(finding) for finding in findings], self._looked)
+            return
         self._busy = False
         if findings:
             self._found(findings)
@@ -111,4 +117,8 @@ def check_block(shard: Shard, index: int) -> Finding:
             return Finding(key, None, f"the {name} changed in memory")
     if known is not None and shard.state_digest(index, block.version, block.weights) != known:
         return Finding(key, None, "its optimizer state changed in memory")
-    return Finding(key, known)
+    return Finding(key, known, rest=shard.check_rest(index))
+
+
+def _finished(finding: Finding) -> Finding:
+    return finding if finding.rest is None else Finding(finding.key, finding.digest, finding.rest())

@@ -127,7 +127,7 @@ class RowSum:
         return SummedRows(self._command(PushKind.GRADIENT), None, 0, norm, False, exact, pieces, self._plan)
 
     def _squares(self, batches: Batches) -> Sequence[float]:
-        """The squared norm of the mean gradient in each bucket, which does not depend on the number of groups."""
+        """The mean's squared norm in each bucket, which does not depend on the parts (T4 any-number-of-groups)."""
         pairs = zip(self._tables, batches, strict=True)
         means = [
             norm / self._info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)

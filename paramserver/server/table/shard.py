@@ -7,9 +7,11 @@ whole-steps). In a snapshot, the stores come first, then a u32 count of kept pie
 
 from __future__ import annotations
 
+import contextlib
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -133,6 +135,11 @@ class TableShard(Shard):
             return super().state_digest(index, version, weights)
         return block_digest(version, (memoryview(store.digest()) for store in self.stores), self.private[index].scalars)
 
+    def check_rest(self, index: int) -> Callable[[], str] | None:
+        if index != self._part or not self.info.is_open:
+            return None
+        return partial(_corrupt, self.stores, self._spill)
+
     # --- pins and reads
 
     def set_steps(self, steps: Steps) -> None:
@@ -199,6 +206,14 @@ class TableShard(Shard):
     def size_bytes(self) -> int:
         rows = sum(store.memory_bytes for store in self.stores)
         return super().size_bytes() + rows + sum(len(piece.rows) for piece in list(self._pieces.values()))
+
+
+def _corrupt(stores: Sequence[RowStore], spill: Path | None) -> str:
+    for store in stores:
+        with contextlib.suppress(ViewLost), store.view(spill) as view:
+            if not view.intact():
+                return f"rows of table {store.spec.name!r} changed in memory"
+    return ""
 
 
 def _dump(views: Sequence[View], pieces: Sequence[UpdateRows]) -> Iterator[Bytes]:
