@@ -102,6 +102,7 @@ nav:
           - guide/partial-gradients.md
           - guide/precision.md
           - guide/diloco.md
+          - guide/tables.md
           - guide/locks.md
           - models.md
       - Inference:
@@ -143,6 +144,7 @@ nav:
       - internals/placement.md
       - internals/divergence.md
       - internals/rounds.md
+      - internals/tables.md
       - internals/publishing.md
       - invariants.md
       - formats.md

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from paramserver.worker.link import Link
     from paramserver.worker.locks import Lock
     from paramserver.worker.model import Model
+    from paramserver.worker.model_tables import Table, TableRows, Tables
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
     from paramserver.worker.push.handover import Handover
@@ -45,6 +46,9 @@ _HOMES = {
     "Pushed": "paramserver.worker.tensors",
     "Spec": "paramserver.worker.spec",
     "Subscriber": "paramserver.worker.publish.subscriber",
+    "Table": "paramserver.worker.model_tables",
+    "TableRows": "paramserver.worker.model_tables",
+    "Tables": "paramserver.worker.model_tables",
     "Tensors": "paramserver.worker.tensors",
     "Weights": "paramserver.worker.publish.subscriber",
     "asp": "paramserver.worker.spec",
@@ -70,6 +74,9 @@ __all__ = [
     "Pushed",
     "Spec",
     "Subscriber",
+    "Table",
+    "TableRows",
+    "Tables",
     "Tensors",
     "Weights",
     "asp",

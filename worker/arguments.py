@@ -6,10 +6,12 @@ not know: clients, servers.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
+from paramserver.wire.optimizers import sgd
 from paramserver.wire.spec import RANKS_MAX, Mode, ModelSpec
+from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.push.initial_values import Initial
 from paramserver.worker.spec import Shapes, Spec, check_mode, check_name
@@ -64,6 +66,12 @@ def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], in
         if given:
             raise InvalidArgument(f"model {name!r}: {fields} passed together with a Spec", "they are part of the Spec")
         return tensors
+    tables = given.get("tables")
+    if tables and not tensors:
+        # The model's optimizer then updates nothing, but its rate is what `set_learning_rate` changes.
+        first = next(iter(tables.values())) if isinstance(tables, Mapping) else None
+        rate = first.optimizer.learning_rate if isinstance(first, TableSpec) else 0.0
+        return Spec({}, **{"optimizer": sgd(rate), **given})
     if tensors is None:
         if given or initial is not None:
             raise InvalidArgument(f"model {name!r}: {fields or 'initial values'} without tensors", "pass `tensors`")

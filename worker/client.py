@@ -15,7 +15,7 @@ import os
 import re
 import socket
 import threading
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -26,6 +26,7 @@ from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.wire.plan import Plan
 from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction, composed
+from paramserver.wire.tables.spec import TableSpec
 from paramserver.wire.tls import Tls
 from paramserver.worker.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
 from paramserver.worker.calls import Calls
@@ -56,6 +57,7 @@ from paramserver.worker.pull.replicas import PullPolicy, Replicas, checked_polic
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.initial_values import Initial, Initializer
 from paramserver.worker.spec import Mode, Shapes, Spec, check_name, check_trained, codec_of, gradient_codec_of
+from paramserver.worker.tables.loading import InitialRows, check_initial_rows
 from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, TIMEOUT_S, Budget, check_timeout
@@ -313,6 +315,8 @@ class Client(ClientLocks, ModelAdmin):
         param_groups: ParamGroups | None = None,
         buffers: Collection[str] | None = None,
         max_grad_norm: float | None = None,
+        tables: Mapping[str, TableSpec] | None = None,
+        initial_rows: InitialRows | None = None,
     ) -> Model:
         """Open a model and claim a rank. The model is created if it does not exist.
 
@@ -321,7 +325,7 @@ class Client(ClientLocks, ModelAdmin):
         Args:
             name: 1 to 200 printable characters. It is not a path.
             tensors: A `Spec`, or a mapping from names to shapes or to arrays of those shapes. If None, the model must
-                exist.
+                exist or have only `tables`.
             rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims a free rank.
                 If None, the handle can only pull.
             initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
@@ -338,6 +342,9 @@ class Client(ClientLocks, ModelAdmin):
             max_grad_norm: The servers clip the mean gradient of all ranks to this global norm, and `Model.grad_norm`
                 reports the norm. All ranks must pass the same value. It needs parameter groups, so a new model gets one
                 group.
+            initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
+                `keys.shape + (dim,)`, or a function that returns an iterator of such pairs. They are used together with
+                `initial`. All other keys start from the table's random values.
 
         Returns:
             A handle, once the model has its initial weights and the rank is claimed.
@@ -360,6 +367,7 @@ class Client(ClientLocks, ModelAdmin):
             log_codec=log_codec,
             param_groups=param_groups,
             buffers=buffers,
+            tables=tables,
         )
         return self._calls.result(
             self._start_model(
@@ -374,6 +382,7 @@ class Client(ClientLocks, ModelAdmin):
                 frozen,
                 timeout,
                 max_grad_norm,
+                initial_rows,
             )
         )
 
@@ -390,21 +399,29 @@ class Client(ClientLocks, ModelAdmin):
         frozen: Collection[str],
         timeout: float | None,
         max_grad_norm: float | None = None,
+        initial_rows: InitialRows | None = None,
     ) -> Future[Model]:
         self._calls.check()
         plan = Plan(max_grad_norm=checked_norm(max_grad_norm))
-        if max_grad_norm is not None and tensors is not None and not isinstance(tensors, Spec):
+        if max_grad_norm is not None and (tensors is not None or "tables" in given) and not isinstance(tensors, Spec):
             given = {"param_groups": (), **given}
         spec = spec_asked_for(name, tensors, given, initial)
         if spec is not None and spec.named(name).mode.asynchronous:
             plan_of(spec.named(name), plan, None)  # before a model is created
+        if spec is not None and not spec.tensors and initial is None:
+            initial = {}
+        check_initial_rows(initial_rows, () if spec is None else spec.tables, with_initial=initial is not None)
         push, back = gradient_codec_of("codec", codec), codec_of("weights_codec", weights_codec)
         if rank is not None:
             check_rank(rank, spec.named(name) if spec is not None else None)
         model = Model(name, calls=self._calls, admin=self, closed=self._forget_model)
         model._plan = plan
         initializer = Initializer(
-            network=self._network, cluster=self._cluster, routes=self._routes, catalogue=self._catalogue
+            network=self._network,
+            cluster=self._cluster,
+            routes=self._routes,
+            catalogue=self._catalogue,
+            rows=initial_rows,
         )
 
         def judged(layout: Layout) -> None:

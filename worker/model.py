@@ -25,6 +25,7 @@ from paramserver.worker.errors import InvalidArgument, ParameterServerError
 from paramserver.worker.futures import Future
 from paramserver.worker.model_admin import ModelAdmin
 from paramserver.worker.model_gather import ModelGather
+from paramserver.worker.model_tables import Tables
 from paramserver.worker.param_groups import plan_of
 from paramserver.worker.pull.parts import Parts
 from paramserver.worker.push.asynchronous import AsyncEngine
@@ -112,6 +113,11 @@ class Model(ModelGather):
     def groups(self) -> tuple[int, ...]:
         """The Raft groups that store this model's blocks."""
         return tuple(shard.group for shard in self._engine.model.shards)
+
+    @property
+    def tables(self) -> Tables:
+        """The model's embedding tables, by name."""
+        return Tables(self)
 
     @property
     def codec(self) -> Codec | GradientCodec:

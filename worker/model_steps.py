@@ -11,6 +11,7 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from paramserver.wire.frames import SKIPPED, PushKind
@@ -30,6 +31,7 @@ from paramserver.worker.push.engine import StepInFlight
 from paramserver.worker.push.gradients import GradientPreparer, PreparedGradient
 from paramserver.worker.push.handover import Handover
 from paramserver.worker.push.rounds import MemberEngine
+from paramserver.worker.tables.gradient import Rows, checked_rates
 from paramserver.worker.tensors import Pushed, Tensors
 from paramserver.worker.transport.retry import Budget
 
@@ -138,6 +140,8 @@ class ModelSteps(ModelPull):
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
         buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+        table_rates: Mapping[str, float] | None = None,
     ) -> Future[Tensors]:
         """Push this rank's gradient for the current step, and request the updated weights.
 
@@ -155,6 +159,11 @@ class ModelSteps(ModelPull):
             hyperparameters: Values for this step only, such as `{"learning_rate": 0.01}`, or a list with one dictionary
                 per parameter group. All ranks must pass the same values.
             buffers: The new values of changed buffers, by name. The servers keep those of the lowest rank.
+            rows: For each table, a pair of integer keys of any shape and their gradients of shape
+                `keys.shape + (dim,)`. They are copied, and the gradients of a repeated key are added. The distinct rows
+                of all tables may take at most 256 MiB. With `partial`, tables or all tensors may be missing.
+            table_rates: The learning rate of some tables for this step only, by name. All ranks must pass the same
+                values. The other tables' rates change in proportion to the model's rate.
 
         Returns:
             A future of the weights after the step. It completes when the update is applied and on the disks of a
@@ -169,9 +178,9 @@ class ModelSteps(ModelPull):
         """
 
         def prepare(current: int) -> PreparedGradient:
-            return self._preparer.prepare(gradients, partial=partial, step=current)
+            return self._prepare(gradients, rows, partial, current)
 
-        return self._push_pull(prepare, step, timeout, out, hyperparameters, buffers)
+        return self._push_pull(prepare, step, timeout, out, hyperparameters, buffers, table_rates)
 
     def _push_pull(
         self,
@@ -181,6 +190,7 @@ class ModelSteps(ModelPull):
         out: Mapping[str, Any] | None,
         hyperparameters: Hyperparameters | None,
         buffers: Mapping[str, Any] | None,
+        table_rates: Mapping[str, float] | None = None,
     ) -> Future[Tensors]:
         self._check()
         with self._lock:
@@ -189,7 +199,7 @@ class ModelSteps(ModelPull):
                 raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {current}")
             budget = self._step_budget(timeout)
             target, delivery = self._target(out, None)
-            control, given = self._control(hyperparameters), self._preparer.buffers(buffers)
+            control, given = self._control(hyperparameters, table_rates), self._preparer.buffers(buffers)
             taken = prepare(current)
             if isinstance(out, Tensors) and out.flat is taken.gradient:
                 raise InvalidArgument("out is the gradient's own buffer", "pass another one")
@@ -210,10 +220,11 @@ class ModelSteps(ModelPull):
         out: Mapping[str, Any] | None,
         hyperparameters: Hyperparameters | None,
         buffers: Mapping[str, Any] | None,
+        table_rates: Mapping[str, float] | None = None,
     ) -> Future[Tensors]:
         """`kind`: SKIP skips the step on all ranks; with EMPTY only the other ranks contribute."""
         nothing = PreparedGradient(kind, None, self._preparer.trained)
-        return self._push_pull(lambda _: nothing, None, timeout, out, hyperparameters, buffers)
+        return self._push_pull(lambda _: nothing, None, timeout, out, hyperparameters, buffers, table_rates)
 
     def begin(
         self,
@@ -221,6 +232,7 @@ class ModelSteps(ModelPull):
         step: int | None = None,
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
+        table_rates: Mapping[str, float] | None = None,
     ) -> Handover:
         """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
 
@@ -232,6 +244,7 @@ class ModelSteps(ModelPull):
             step: As in `push_pull`.
             out: As in `push_pull`.
             hyperparameters: As in `push_pull`.
+            table_rates: As in `push_pull`.
 
         Returns:
             The open step. No other step can be pushed until it is finished.
@@ -241,13 +254,14 @@ class ModelSteps(ModelPull):
             FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
             ParameterServerError: The handle's previous step failed with this error.
         """
-        return self._calls.result(self._start_begin(step, out, hyperparameters))
+        return self._calls.result(self._start_begin(step, out, hyperparameters, table_rates))
 
     def _start_begin(
         self,
         step: int | None,
         out: Mapping[str, Any] | None,
         hyperparameters: Hyperparameters | None = None,
+        table_rates: Mapping[str, float] | None = None,
         *,
         hold: bool = False,
     ) -> Future[Handover]:
@@ -275,7 +289,7 @@ class ModelSteps(ModelPull):
                 layout=engine.layout,
                 buffer=self._given,
                 streamed=streamed,
-                control=self._control(hyperparameters, hold=hold and streamed),
+                control=self._control(hyperparameters, table_rates, hold=hold and streamed),
                 check=self._check,
                 send=lambda blocks: self._calls.thread.call_soon(lambda: engine.hand_over(blocks)),
                 finish=self._finish,
@@ -299,9 +313,14 @@ class ModelSteps(ModelPull):
             begin = None
             if opened.streamed:
                 self._pushed = opened.step + 1
-                self._calls.thread.call_soon(lambda: opened._end(engine))  # also when the future is given up at once
+                rows = opened._rows.payloads(engine.model)
+                self._calls.thread.call_soon(
+                    lambda: opened._end(engine, rows)
+                )  # also if the future is given up at once
             else:
-                taken = self._preparer.prepare(opened._arrays(), partial=bool(opened.missing), step=opened.step)
+                taken = self._preparer.prepare(
+                    opened._arrays(), partial=bool(opened.missing), step=opened.step, rows=opened._rows
+                )
                 begin = self._submitted(opened.step, taken, target, opened._control, opened._buffers)
 
             async def work() -> Tensors:
@@ -327,6 +346,8 @@ class ModelSteps(ModelPull):
         timeout: float | None = None,
         hyperparameters: Hyperparameters | None = None,
         buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+        table_rates: Mapping[str, float] | None = None,
     ) -> Future[Pushed]:
         """Push this rank's gradient without requesting the weights.
 
@@ -340,13 +361,13 @@ class ModelSteps(ModelPull):
         with self._lock:
             current = self._ready(step)
             if step is not None and step < current:
-                done = Pushed(step=step, version=current, duplicates=self._engine.layout.blocks, duplicate=True)
+                done = Pushed(step=step, version=current, duplicates=self._engine.blocks, duplicate=True)
                 return self._calls.start(_value(done), timeout, f"step {step} of {self.name!r}")
             if step is not None and step != current:
                 raise FailedPrecondition(f"step {step} cannot be pushed: too far ahead", f"the next step is {current}")
             budget = self._step_budget(timeout)
-            control, given = self._control(hyperparameters), self._preparer.buffers(buffers)
-            taken = self._preparer.prepare(gradients, partial=partial, step=current)
+            control, given = self._control(hyperparameters, table_rates), self._preparer.buffers(buffers)
+            taken = self._prepare(gradients, rows, partial, current)
             engine, begin = self._engine, self._submitted(current, taken, None, control, given)
 
             async def work() -> Pushed:
@@ -356,7 +377,7 @@ class ModelSteps(ModelPull):
                     step=current,
                     version=flight.version,
                     duplicates=flight.duplicates,
-                    duplicate=flight.duplicates == engine.layout.blocks,
+                    duplicate=flight.duplicates == engine.blocks,
                 )
 
             self._delivery = None
@@ -434,10 +455,24 @@ class ModelSteps(ModelPull):
 
     # --- parts
 
-    def _control(self, hyperparameters: Hyperparameters | None, *, hold: bool = False) -> StepControl:
+    def _prepare(
+        self, gradients: Mapping[str, Any] | None, rows: Rows | None, partial: bool, step: int
+    ) -> PreparedGradient:
+        summed = self._preparer.rows(rows, partial=partial, step=step)
+        return self._preparer.prepare(gradients, partial=partial, step=step, rows=summed)
+
+    def _control(
+        self,
+        hyperparameters: Hyperparameters | None,
+        table_rates: Mapping[str, float] | None = None,
+        *,
+        hold: bool = False,
+    ) -> StepControl:
         """Raises InvalidArgument."""
-        engine = self._engine
-        return StepControl(engine.layout, plan_of(engine.model.spec, self._plan, hyperparameters), hold=hold)
+        engine, plan = self._engine, self._plan
+        if table_rates is not None:
+            plan = replace(plan, table_rates=checked_rates(engine.model.spec, table_rates))
+        return StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
 
     def _submitted(
         self,
@@ -449,7 +484,8 @@ class ModelSteps(ModelPull):
     ) -> Callable[[], object]:
         """The function that begins a step whose gradient is complete. It must be called on the event loop."""
         engine, empty = self._engine, self._empty(taken.part)
-        control.submit(() if taken.part is None else taken.part.others - buffers[0], buffers[1])
+        absent = () if taken.part is None else taken.part.others - buffers[0]
+        control.submit(absent, buffers[1], taken.rows.payloads(engine.model))
         self._pushed = step + 1
         return lambda: engine.begin(step, taken.kind, taken.gradient, target, empty, control=control)
 

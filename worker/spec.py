@@ -19,6 +19,7 @@ from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import EXPECTED, OptimizerSpec
 from paramserver.wire.spec import (
     BLOCK_BYTES_DEFAULT,
+    BLOCK_BYTES_MAX,
     BLOCK_BYTES_MIN,
     BLOCK_TENSORS_MAX,
     GRACE_MS_MAX,
@@ -36,6 +37,7 @@ from paramserver.wire.spec import (
     usual_block_bytes,
 )
 from paramserver.wire.spec import Mode as Kind
+from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.param_groups import ParamGroups, grouped
 
@@ -179,6 +181,7 @@ class Spec:
         log_codec: str | Codec = "fp32",
         param_groups: ParamGroups | None = None,
         buffers: Collection[str] | None = None,
+        tables: Mapping[str, TableSpec] | None = None,
     ) -> None:
         """Create a spec.
 
@@ -192,13 +195,15 @@ class Spec:
             reduction: Whether the ranks' gradients are averaged or summed. ASP and SSP apply each gradient alone.
             non_finite: The policy for gradients that contain NaN or infinity.
             block_bytes: The block size, a multiple of 4,096 up to 2 MiB. The default is that of the existing model. A
-                new model uses 1 MiB, or 2 MiB if it has at least 64 MiB.
+                new model uses 1 MiB, or 2 MiB if it has at least 64 MiB or tables.
             log_codec: The encoding of the summed gradient in the Raft log: `"fp32"`, `"bf16"` or `"fp16"`.
             param_groups: As in PyTorch, such as `[{"params": ["b"], "weight_decay": 0.0}]`. The remaining tensors form
                 a last group with the optimizer's own values. With groups, even an empty list, every push may carry
                 hyperparameters, and a tensor without a gradient stays unchanged.
             buffers: Names of tensors that a push replaces instead of training, such as batch normalization statistics.
                 They are stored after all other tensors. Buffers imply parameter groups.
+            tables: Sparse embedding tables by name, each made by [`table`][paramserver.table]. With tables, `tensors`
+                may be empty.
 
         Raises:
             InvalidArgument: A field is invalid. The message lists each one with the expected and received value.
@@ -221,6 +226,7 @@ class Spec:
         )
         if isinstance(mode, Asynchronous):
             model = replace(model, staleness=mode.staleness or 0)
+        model = replace(model, tables=_tables(tables))
         if block_bytes is None:
             model = _with_usual_blocks(model)
         if problems := model.validate():
@@ -248,12 +254,18 @@ class Spec:
             block_bytes=model.block_bytes,
             log_codec=model.log_codec,
             param_groups=model.param_groups or None,
+            tables={table.name: table for table in model.tables},
         )
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
         """The name and shape of each tensor, in the model's order."""
         return self._model.tensors
+
+    @property
+    def tables(self) -> tuple[TableSpec, ...]:
+        """The model's embedding tables, each with its name."""
+        return self._model.tables
 
     @property
     def optimizer(self) -> OptimizerSpec:
@@ -297,7 +309,7 @@ class Spec:
 def _with_usual_blocks(model: ModelSpec) -> ModelSpec:
     """The spec with the default block size, halved until a block holds no more tensors than groups allow."""
     try:
-        model = replace(model, block_bytes=usual_block_bytes(model.parameters))
+        model = replace(model, block_bytes=BLOCK_BYTES_MAX if model.tables else usual_block_bytes(model.parameters))
     except TypeError:
         return model  # a shape is not made of numbers, which validation reports
     while model.param_groups and model.block_bytes > BLOCK_BYTES_MIN and model.block_tensors() > BLOCK_TENSORS_MAX:
@@ -382,6 +394,25 @@ def _tensors(tensors: Shapes) -> tuple[TensorSpec, ...]:
             raise InvalidArgument(f"tensors: {one!r}", "expected a mapping of name to shape, or TensorSpecs")
         _name(one.name)
     return found
+
+
+def _tables(tables: Mapping[str, TableSpec] | None) -> tuple[TableSpec, ...]:
+    if tables is not None and not isinstance(tables, Mapping):
+        raise InvalidArgument(f"tables: {type(tables).__name__}", "expected a mapping of names to paramserver.table()")
+    for name, table in (tables or {}).items():
+        check_name("table name", name)
+        if not isinstance(table, TableSpec):
+            raise InvalidArgument(
+                f"table {name!r}: {type(table).__name__}", "expected the result of paramserver.table()"
+            )
+    return tuple(table.named(name) for name, table in (tables or {}).items())
+
+
+def check_no_tables(model: ModelSpec, feature: str) -> None:
+    """Raises InvalidArgument if the model has tables, which the feature would leave out."""
+    if model.tables:
+        names = listed((repr(table.name) for table in model.tables), ", ")
+        raise InvalidArgument(f"model {model.name!r} has tables ({names}), and {feature} does not support tables")
 
 
 def _name(name: object) -> str:

@@ -97,6 +97,8 @@ class RuntimeOptions:
     """Entries that stay in the log although a snapshot covers them, for peers that lag a little."""
     transfer_keep_bytes_max: int = 256 * MIB
     """The same while a peer is being sent a snapshot. If it needs more, it will get another snapshot."""
+    keep_transfer_multiple: int = 2
+    """Or this many times the snapshot's size, if that is more: sending a large state takes many entries' time."""
     transfers_max: int = 2
     """Snapshots that a node sends at a time; further ones wait."""
     transfer_window_chunks: int = 4

@@ -69,6 +69,7 @@ def small_runtime_options() -> RuntimeOptions:
         snapshot_budget_bytes=16 * 1024,
         keep_bytes_max=4 * 1024,
         transfer_keep_bytes_max=64 * 1024,
+        keep_transfer_multiple=0,
         chunk_bytes_min=1,
         transfer_resend_ms=40,
     )

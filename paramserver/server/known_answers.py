@@ -16,13 +16,18 @@ from functools import cache
 
 import numpy as np
 
+from paramserver.server.rows.store import RowStore
 from paramserver.wire.checksum import digest
 from paramserver.wire.codecs import SCHEMES, Values, decode, encode
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.norms import norm_of
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
+from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec, adagrad, adam, sgd
 from paramserver.wire.optimizers.interface import Update
 from paramserver.wire.spec import ModelSpec
+from paramserver.wire.tables.batches import merged, summed
+from paramserver.wire.tables.keys import distinct
+from paramserver.wire.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
+from paramserver.wire.tables.spec import TableSpec
 from paramserver.wire.tree import tree_sum, weighted
 
 SUMS = "sums"
@@ -50,9 +55,19 @@ ROUNDS_ANSWER = "507e4e6225bbfd1fe75fdac2bf66ea61"
 GROUPS = "parameter groups"
 GROUPS_ANSWER = "65888f1d489777df26a26ea9c4fb8a18"
 """Of the norm that clipping uses. A server that has it also keeps buffers, gathered values and tracked state."""
+TABLES = "tables"
+TABLES_ANSWER = "ec28cac615af5a468f3d454a5f6add56"
+"""Of the hash, the initial values and every optimizer of tables."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """What servers knew before they told each other. Never add to it: what is new is asked of every server."""
 
+_TABLE_OPTIMIZERS: tuple[RowOptimizer, ...] = (
+    sgd(0.1, weight_decay=0.01),
+    adagrad(0.1),
+    adam(0.1),
+    rowwise_adagrad(0.1),
+    ftrl(0.1, l1=0.5, l2=0.25),
+)
 _SHORTS = np.arange(1 << 16, dtype="<u2")
 _ELEMENTS = 70_001  # no multiple of any vector's length
 
@@ -84,6 +99,7 @@ def known_answers() -> dict[str, bytes]:
         answers[ELASTIC] = _sum_digest([_numbers(seed) for seed in (0, 2, 3, 6)])
         answers[ROUNDS] = _sum_digest([weighted(_numbers(seed), 50 - seed) for seed in range(5)])
         answers[GROUPS] = digest([struct.pack("<2d", norm_of(_numbers(1)[::2].copy()), norm_of(_finite(2)))])
+        answers[TABLES] = digest(map(_run_table, _TABLE_OPTIMIZERS))
     answers |= {name: bytes.fromhex(text) for name, text in KNOWN_COMMANDS.items()}
     for codec in SCHEMES:
         decoded = decode(codec, _SHORTS.tobytes(), _SHORTS.size)
@@ -97,6 +113,7 @@ def _expected() -> dict[str, bytes]:
         ELASTIC: ELASTIC_ANSWER,
         ROUNDS: ROUNDS_ANSWER,
         GROUPS: GROUPS_ANSWER,
+        TABLES: TABLES_ANSWER,
     }
     texts |= KNOWN_COMMANDS | {codec.name.lower(): scheme.known_answer for codec, scheme in SCHEMES.items()}
     return {name: bytes.fromhex(text) for name, text in texts.items()}
@@ -105,7 +122,11 @@ def _expected() -> dict[str, bytes]:
 def needed(spec: ModelSpec) -> list[str]:
     """By name: what applying this model's updates takes, and not every server knows."""
     names = (spec.optimizer.kind, spec.log_codec.name.lower(), spec.mode.name.lower())
-    return [name for name in names if name not in KNOWN_TO_ALL] + [GROUPS] * bool(spec.param_groups)
+    return (
+        [name for name in names if name not in KNOWN_TO_ALL]
+        + [GROUPS] * bool(spec.param_groups)
+        + [TABLES] * bool(spec.tables)
+    )
 
 
 def _sum_digest(contributions: list[Values]) -> bytes:
@@ -132,6 +153,17 @@ def _run(optimizer: OptimizerSpec) -> list[bytes]:
         scalars = optimizer.update(update)
         weights = out
     return [weights.tobytes(), *(slot.tobytes() for slot in slots), np.array(scalars, "<f8").tobytes()]
+
+
+def _run_table(optimizer: RowOptimizer) -> bytes:
+    """Three steps in which keys repeat, are admitted and expire."""
+    spec = TableSpec(11, optimizer, max_rows=40, admit_after=2, expire_after_steps=2, seed=1, buckets=2)
+    store = RowStore(spec, range(spec.buckets))
+    for step in range(3):
+        keys = distinct(np.arange(-50, 50) // (step + 2))
+        batch = summed(spec, keys, _drawn(step)[: 2 * 100 * spec.dim : 2])
+        store.apply([merged(spec, [batch, None, batch])], 3.0)
+    return store.digest()
 
 
 def _finite(seed: int) -> Flat:

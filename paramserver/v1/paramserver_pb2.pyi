@@ -459,6 +459,7 @@ class OptimizerSpec(google.protobuf.message.Message):
     ADAM_FIELD_NUMBER: builtins.int
     NAMED_FIELD_NUMBER: builtins.int
     GROUPED_FIELD_NUMBER: builtins.int
+    WITH_TABLES_FIELD_NUMBER: builtins.int
     @property
     def sgd(self) -> global___Sgd: ...
     @property
@@ -469,6 +470,8 @@ class OptimizerSpec(google.protobuf.message.Message):
     def named(self) -> global___NamedOptimizer: ...
     @property
     def grouped(self) -> global___GroupedOptimizer: ...
+    @property
+    def with_tables(self) -> global___WithTables: ...
     def __init__(
         self,
         *,
@@ -477,17 +480,42 @@ class OptimizerSpec(google.protobuf.message.Message):
         adam: global___Adam | None = ...,
         named: global___NamedOptimizer | None = ...,
         grouped: global___GroupedOptimizer | None = ...,
+        with_tables: global___WithTables | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["sgd", "momentum", "adam", "named", "grouped"] | None: ...
+    def HasField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_tables", b"with_tables"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_tables", b"with_tables"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["sgd", "momentum", "adam", "named", "grouped", "with_tables"] | None: ...
 
 global___OptimizerSpec = OptimizerSpec
 
 @typing.final
-class GroupedOptimizer(google.protobuf.message.Message):
-    """A kind of its own, so that servers and clients without parameter groups reject the model instead of ignoring them."""
+class WithTables(google.protobuf.message.Message):
+    """A kind of its own, so that servers and clients without parameter groups reject the model instead of ignoring them.
+    The model has tables. They are sent inside its optimizer, so that older servers and clients reject the spec instead of
+    ignoring them. Each table is the JSON text of its specification.
+    """
 
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    OPTIMIZER_FIELD_NUMBER: builtins.int
+    TABLES_FIELD_NUMBER: builtins.int
+    @property
+    def optimizer(self) -> global___OptimizerSpec: ...
+    @property
+    def tables(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        optimizer: global___OptimizerSpec | None = ...,
+        tables: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["optimizer", b"optimizer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["optimizer", b"optimizer", "tables", b"tables"]) -> None: ...
+
+global___WithTables = WithTables
+
+@typing.final
+class GroupedOptimizer(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     DEFAULTS_FIELD_NUMBER: builtins.int
@@ -2008,6 +2036,7 @@ class StepPlan(google.protobuf.message.Message):
     HYPERPARAMETERS_FIELD_NUMBER: builtins.int
     MAX_GRAD_NORM_FIELD_NUMBER: builtins.int
     TRACKED_FIELD_NUMBER: builtins.int
+    TABLE_RATES_FIELD_NUMBER: builtins.int
     max_grad_norm: builtins.float
     """0: no clipping"""
     tracked: builtins.str
@@ -2016,14 +2045,19 @@ class StepPlan(google.protobuf.message.Message):
     def hyperparameters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
         """of each parameter group in turn, in the order of the optimizer's parameters"""
 
+    @property
+    def table_rates(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+        """none, or the learning rate of each table; -1: it follows the model's rate"""
+
     def __init__(
         self,
         *,
         hyperparameters: collections.abc.Iterable[builtins.float] | None = ...,
         max_grad_norm: builtins.float = ...,
         tracked: builtins.str = ...,
+        table_rates: collections.abc.Iterable[builtins.float] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["hyperparameters", b"hyperparameters", "max_grad_norm", b"max_grad_norm", "tracked", b"tracked"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["hyperparameters", b"hyperparameters", "max_grad_norm", b"max_grad_norm", "table_rates", b"table_rates", "tracked", b"tracked"]) -> None: ...
 
 global___StepPlan = StepPlan
 
@@ -2047,6 +2081,7 @@ class PushHeader(google.protobuf.message.Message):
     NORM_FIELD_NUMBER: builtins.int
     VIEW_FIELD_NUMBER: builtins.int
     BASE_VERSION_FIELD_NUMBER: builtins.int
+    MORE_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     kind: global___PushKind.ValueType
@@ -2071,6 +2106,8 @@ class PushHeader(google.protobuf.message.Message):
     """RELEASE: the view whose sums gave `norm`; 0: it holds for every view"""
     base_version: builtins.int
     """ASP, SSP: the version of this block that the gradient was computed from; for metrics"""
+    more: builtins.bool
+    """rows of tables: the payload continues in the next frame. Only the last frame is answered"""
     @property
     def hello(self) -> global___PushHello: ...
     @property
@@ -2096,9 +2133,10 @@ class PushHeader(google.protobuf.message.Message):
         norm: builtins.float | None = ...,
         view: builtins.int = ...,
         base_version: builtins.int | None = ...,
+        more: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "base_version", b"base_version", "hello", b"hello", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "codec", b"codec", "crc", b"crc", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "norm", b"norm", "part", b"part", "plan", b"plan", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "codec", b"codec", "crc", b"crc", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_base_version", b"_base_version"]) -> typing.Literal["base_version"] | None: ...
     @typing.overload
@@ -2221,6 +2259,98 @@ class BlockFrame(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["header", b"header", "payload", b"payload"]) -> None: ...
 
 global___BlockFrame = BlockFrame
+
+@typing.final
+class LookupRequest(google.protobuf.message.Message):
+    """Rows of the tables' part in one group. The payloads of the responses, joined, are the float32 rows of all keys in order,
+    and all have one version. The other fields are those of PullRequest.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
+    BLOCK_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    MIN_VERSION_FIELD_NUMBER: builtins.int
+    LINEARIZABLE_FIELD_NUMBER: builtins.int
+    BOUNDED_MS_FIELD_NUMBER: builtins.int
+    KEYS_FIELD_NUMBER: builtins.int
+    LANE_FIELD_NUMBER: builtins.int
+    LANE_KEY_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    group: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    placement_epoch: builtins.int
+    block: builtins.int
+    """the part's: the model's number of blocks + the position of its shard"""
+    version: builtins.int
+    min_version: builtins.int
+    linearizable: builtins.bool
+    bounded_ms: builtins.int
+    keys: builtins.bytes
+    """little-endian: a u64 count per table, then each table's u64 hashes in ascending order"""
+    lane: builtins.int
+    lane_key: builtins.bytes
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        group: builtins.int = ...,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        placement_epoch: builtins.int = ...,
+        block: builtins.int = ...,
+        version: builtins.int = ...,
+        min_version: builtins.int = ...,
+        linearizable: builtins.bool = ...,
+        bounded_ms: builtins.int = ...,
+        keys: builtins.bytes = ...,
+        lane: builtins.int = ...,
+        lane_key: builtins.bytes = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["min_version", b"min_version", "version", b"version", "want", b"want"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_version", b"min_version", "model", b"model", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
+
+global___LookupRequest = LookupRequest
+
+@typing.final
+class LoadRowsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    LOAD_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    group: builtins.int
+    @property
+    def load(self) -> global___LoadRows: ...
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        group: builtins.int = ...,
+        load: global___LoadRows | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["load", b"load"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "group", b"group", "load", b"load"]) -> None: ...
+
+global___LoadRowsRequest = LoadRowsRequest
+
+@typing.final
+class LoadRowsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___LoadRowsResponse = LoadRowsResponse
 
 @typing.final
 class PullRequest(google.protobuf.message.Message):
@@ -3839,6 +3969,7 @@ class NodeStatus(google.protobuf.message.Message):
     USES_FIELD_NUMBER: builtins.int
     COMMITS_FIELD_NUMBER: builtins.int
     KERNELS_FIELD_NUMBER: builtins.int
+    MEMORY_CAPACITY_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     cluster: builtins.bytes
@@ -3857,6 +3988,8 @@ class NodeStatus(google.protobuf.message.Message):
     """raft or paxos; empty: raft, from a release without Paxos"""
     kernels: builtins.str
     """numpy, or the C extension's instruction set; empty from older servers"""
+    memory_capacity: builtins.int
+    """bytes that the machine and the server's cgroup allow; 0: unknown"""
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupState]: ...
     @property
@@ -3908,8 +4041,9 @@ class NodeStatus(google.protobuf.message.Message):
         uses: collections.abc.Iterable[global___ModelUse] | None = ...,
         commits: collections.abc.Iterable[global___CommitTimes] | None = ...,
         kernels: builtins.str = ...,
+        memory_capacity: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "protocol", b"protocol", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "protocol", b"protocol", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 
@@ -4499,7 +4633,9 @@ global___ReshapeResponse = ReshapeResponse
 
 @typing.final
 class CreateShard(google.protobuf.message.Message):
-    """---- commands of the logs (never on the wire): small ones; apply and initial values have a fixed binary header (shard/commands.py)"""
+    """---- commands of the logs (never on the wire): small ones; apply and initial values have a fixed binary header (shard/commands.py)
+    A model with tables has a shard in each of `parts` groups, possibly without blocks. This one has part `part` of every table.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -4509,11 +4645,15 @@ class CreateShard(google.protobuf.message.Message):
     FIRST_BLOCK_FIELD_NUMBER: builtins.int
     BLOCKS_FIELD_NUMBER: builtins.int
     PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
+    PART_FIELD_NUMBER: builtins.int
+    PARTS_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     first_block: builtins.int
     blocks: builtins.int
     placement_epoch: builtins.int
+    part: builtins.int
+    parts: builtins.int
     @property
     def spec(self) -> global___ModelSpec: ...
     def __init__(
@@ -4525,11 +4665,42 @@ class CreateShard(google.protobuf.message.Message):
         first_block: builtins.int = ...,
         blocks: builtins.int = ...,
         placement_epoch: builtins.int = ...,
+        part: builtins.int = ...,
+        parts: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "generation", b"generation", "model", b"model", "placement_epoch", b"placement_epoch", "spec", b"spec"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "generation", b"generation", "model", b"model", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "spec", b"spec"]) -> None: ...
 
 global___CreateShard = CreateShard
+
+@typing.final
+class LoadRows(google.protobuf.message.Message):
+    """A page of initial rows for the table at that position of the spec. A higher epoch discards the rows of lower ones."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    EPOCH_FIELD_NUMBER: builtins.int
+    TABLE_FIELD_NUMBER: builtins.int
+    PAGE_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    epoch: builtins.int
+    table: builtins.int
+    page: builtins.bytes
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        epoch: builtins.int = ...,
+        table: builtins.int = ...,
+        page: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]) -> None: ...
+
+global___LoadRows = LoadRows
 
 @typing.final
 class OpenShard(google.protobuf.message.Message):
@@ -4655,6 +4826,7 @@ class ShardCommand(google.protobuf.message.Message):
     LOAD_FIELD_NUMBER: builtins.int
     ADD_GATHERED_FIELD_NUMBER: builtins.int
     PUT_STATE_FIELD_NUMBER: builtins.int
+    LOAD_ROWS_FIELD_NUMBER: builtins.int
     @property
     def create(self) -> global___CreateShard: ...
     @property
@@ -4677,6 +4849,8 @@ class ShardCommand(google.protobuf.message.Message):
     def add_gathered(self) -> global___AddGathered: ...
     @property
     def put_state(self) -> global___PutState: ...
+    @property
+    def load_rows(self) -> global___LoadRows: ...
     def __init__(
         self,
         *,
@@ -4691,10 +4865,11 @@ class ShardCommand(google.protobuf.message.Message):
         load: global___LoadShard | None = ...,
         add_gathered: global___AddGathered | None = ...,
         put_state: global___PutState | None = ...,
+        load_rows: global___LoadRows | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "open", b"open", "pin", b"pin", "put_state", b"put_state", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "open", b"open", "pin", b"pin", "put_state", b"put_state", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state"] | None: ...
+    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "load_rows"] | None: ...
 
 global___ShardCommand = ShardCommand
 

@@ -711,6 +711,16 @@ class DataStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.GetStateRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.GetStateResponse.FromString,
                 )
+        self.Lookup = channel.unary_stream(
+                '/paramserver.v1.Data/Lookup',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LookupRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.FromString,
+                )
+        self.LoadRows = channel.unary_unary(
+                '/paramserver.v1.Data/LoadRows',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsResponse.FromString,
+                )
 
 
 class DataServicer(object):
@@ -760,6 +770,20 @@ class DataServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Lookup(self, request, context):
+        """rows of tables, at any replica
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LoadRows(self, request, context):
+        """at the group's leader, before the model is opened
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DataServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -792,6 +816,16 @@ def add_DataServicer_to_server(servicer, server):
                     servicer.GetState,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.GetStateRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.GetStateResponse.SerializeToString,
+            ),
+            'Lookup': grpc.unary_stream_rpc_method_handler(
+                    servicer.Lookup,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LookupRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.SerializeToString,
+            ),
+            'LoadRows': grpc.unary_unary_rpc_method_handler(
+                    servicer.LoadRows,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -903,6 +937,40 @@ class Data(object):
         return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/GetState',
             paramserver_dot_v1_dot_paramserver__pb2.GetStateRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.GetStateResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Lookup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(request, target, '/paramserver.v1.Data/Lookup',
+            paramserver_dot_v1_dot_paramserver__pb2.LookupRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def LoadRows(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/LoadRows',
+            paramserver_dot_v1_dot_paramserver__pb2.LoadRowsRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.LoadRowsResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -421,6 +421,18 @@ class DataStub:
     ]
     """linearizable"""
 
+    Lookup: grpc.UnaryStreamMultiCallable[
+        paramserver.v1.paramserver_pb2.LookupRequest,
+        paramserver.v1.paramserver_pb2.BlockFrame,
+    ]
+    """rows of tables, at any replica"""
+
+    LoadRows: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.LoadRowsRequest,
+        paramserver.v1.paramserver_pb2.LoadRowsResponse,
+    ]
+    """at the group's leader, before the model is opened"""
+
 class DataAsyncStub:
     """---- data groups"""
 
@@ -461,6 +473,18 @@ class DataAsyncStub:
         paramserver.v1.paramserver_pb2.GetStateResponse,
     ]
     """linearizable"""
+
+    Lookup: grpc.aio.UnaryStreamMultiCallable[
+        paramserver.v1.paramserver_pb2.LookupRequest,
+        paramserver.v1.paramserver_pb2.BlockFrame,
+    ]
+    """rows of tables, at any replica"""
+
+    LoadRows: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.LoadRowsRequest,
+        paramserver.v1.paramserver_pb2.LoadRowsResponse,
+    ]
+    """at the group's leader, before the model is opened"""
 
 class DataServicer(metaclass=abc.ABCMeta):
     """---- data groups"""
@@ -514,6 +538,22 @@ class DataServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.GetStateResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.GetStateResponse]]:
         """linearizable"""
+
+    @abc.abstractmethod
+    def Lookup(
+        self,
+        request: paramserver.v1.paramserver_pb2.LookupRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
+        """rows of tables, at any replica"""
+
+    @abc.abstractmethod
+    def LoadRows(
+        self,
+        request: paramserver.v1.paramserver_pb2.LoadRowsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.LoadRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.LoadRowsResponse]]:
+        """at the group's leader, before the model is opened"""
 
 def add_DataServicer_to_server(servicer: DataServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 

@@ -122,6 +122,10 @@ class PushFrame:
     view: int = 0
     base_version: int | None = None
     """In asynchronous training: the version of the block that the gradient was computed from."""
+    more: bool = False
+    """Rows of tables: the payload continues in the next frame, and only the last frame is answered."""
+    earlier: tuple[PushFrame, ...] = ()
+    """At the leader: the frames with `more` that this one completes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +144,8 @@ class BlockFrame:
     age_ms: int = 0
     """Of a consistent pull: it held everything acknowledged so long before it was read, or later."""
     scalars: tuple[float, ...] = ()
-    """Of a pull of a pinned version: the optimizer's numbers of the block."""
+    """Of a pull of a pinned version: the optimizer's numbers of the block. SUMMED, for rows of tables: numbers whose
+    exact sum is the squared norm."""
     payload: memoryview | bytes = b""
     norm: float = NO_NORM
     """Of the mean gradient of the step that made `version`, or SKIPPED."""
@@ -178,6 +183,7 @@ def push_header(frame: PushFrame) -> bytes:
         norm=None if frame.norm == NO_NORM else frame.norm,
         view=frame.view,
         base_version=frame.base_version,
+        more=frame.more,
     ).SerializeToString()
 
 
@@ -217,6 +223,7 @@ def _push(header: Any, payload: memoryview) -> PushFrame:
         norm=_norm(header),
         view=header.view,
         base_version=header.base_version if header.HasField("base_version") else None,
+        more=header.more,
         payload=payload,
     )
 

@@ -24,6 +24,7 @@ from paramserver.wire.spec import (
     Reduction,
     TensorSpec,
 )
+from paramserver.wire.tables.spec import TableSpec
 
 E = TypeVar("E")
 
@@ -70,7 +71,11 @@ def enum_value(kind: Callable[[int], E], field: str, value: int) -> E:
         raise invalid(field, f"one of {names}", value) from None
 
 
-_OWN_MESSAGES = frozenset(field.name for field in pb.OptimizerSpec.DESCRIPTOR.fields) - {"named", "grouped"}
+_OWN_MESSAGES = frozenset(field.name for field in pb.OptimizerSpec.DESCRIPTOR.fields) - {
+    "named",
+    "grouped",
+    "with_tables",
+}
 """Kinds of optimizers that have a message of their own, as all had at first."""
 
 
@@ -116,11 +121,21 @@ def _tensor_from_proto(position: int, message: Any) -> TensorSpec:
     return TensorSpec(message.name, tuple(message.shape), dtype, message.group, message.buffer, tuple(message.aliases))
 
 
+def _table_from_json(text: str) -> TableSpec:
+    try:
+        return TableSpec.from_json(text)
+    except ValueError as error:
+        raise invalid("tables", "the specification of a table", str(error)) from None
+
+
 def spec_to_proto(spec: ModelSpec) -> Any:
     optimizer = optimizer_to_proto(spec.optimizer)
     if spec.param_groups:
         groups = map(optimizer_to_proto, spec.param_groups)
         optimizer = pb.OptimizerSpec(grouped=pb.GroupedOptimizer(defaults=optimizer, groups=groups))
+    if spec.tables:
+        tables = [table.to_json() for table in spec.tables]
+        optimizer = pb.OptimizerSpec(with_tables=pb.WithTables(optimizer=optimizer, tables=tables))
     return pb.ModelSpec(
         name=spec.name,
         tensors=[_tensor_to_proto(tensor) for tensor in spec.tensors],
@@ -168,7 +183,8 @@ def shared_spec_proto(spec: ModelSpec) -> Any:
 def spec_from_proto(message: Any) -> ModelSpec:
     """The spec, not yet validated. Reduction, policy, block size and the log's codec may be left out: mean, reject,
     1 MiB, fp32. Raises `Refusal` for values outside their enum."""
-    optimizer = message.optimizer
+    with_tables = message.optimizer.with_tables
+    optimizer = with_tables.optimizer if message.optimizer.HasField("with_tables") else message.optimizer
     return ModelSpec(
         name=message.name,
         tensors=tuple(_tensor_from_proto(position, tensor) for position, tensor in enumerate(message.tensors)),
@@ -183,6 +199,7 @@ def spec_from_proto(message: Any) -> ModelSpec:
         min_workers=message.min_workers or 1,
         grace_ms=message.grace_ms,
         staleness=message.staleness,
+        tables=tuple(map(_table_from_json, with_tables.tables)),
     )
 
 

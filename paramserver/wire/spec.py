@@ -12,7 +12,7 @@ import math
 import re
 import unicodedata
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
@@ -21,6 +21,7 @@ from paramserver.wire.listing import either
 
 if TYPE_CHECKING:
     from paramserver.wire.optimizers.interface import OptimizerSpec
+    from paramserver.wire.tables.spec import TableSpec
 
 NAME_CHARACTERS_MAX = 200
 """Of a model or a tensor."""
@@ -37,6 +38,8 @@ PARAM_GROUPS_MAX = 1024
 """Per model. Every frame of a push carries the hyperparameters of all groups."""
 BLOCK_TENSORS_MAX = 1024
 """Tensors per block of a model with parameter groups, which counts the updates of each tensor."""
+TABLES_MAX = 256
+"""Per model."""
 WEIGHT_MAX = 1 << 24
 """Of a contribution to a round: a whole number that a float32 has."""
 STALENESS_MAX = 1_000_000
@@ -112,6 +115,9 @@ class Mode(IntEnum):
     def asynchronous(self) -> bool:
         return self is Mode.ASP or self is Mode.SSP
 
+
+TABLE_MODES = frozenset({Mode.FIXED, Mode.ELASTIC})
+"""The modes in which a model can have tables."""
 
 CODEC_NAMES = {
     **{codec.name.lower(): codec for codec in Codec},
@@ -234,6 +240,8 @@ class ModelSpec:
     alike, and only its learning rate can change."""
     staleness: int = 0
     """In SSP: how many steps a rank may be ahead of the slowest."""
+    tables: tuple[TableSpec, ...] = field(default=(), kw_only=True)
+    """The sparse embedding tables, which share the model's steps. With tables, a model needs no tensors."""
 
     @property
     def parameters(self) -> int:
@@ -267,10 +275,25 @@ class ModelSpec:
         if not sound_block or self.block_bytes % BLOCK_BYTES_MULTIPLE:
             expected = f"a multiple of {BLOCK_BYTES_MULTIPLE} from {BLOCK_BYTES_MIN} to {BLOCK_BYTES_MAX}"
             problems.append(Problem("block_bytes", expected, str(self.block_bytes)))
+        problems += self._table_problems()
         tensor_problems = list(self._tensor_problems())
         if not tensor_problems and sound_block:
             tensor_problems += self._size_problems()
         return problems + (tensor_problems or list(self._group_problems()))
+
+    def _table_problems(self) -> Iterator[Problem]:
+        if len(self.tables) > TABLES_MAX:
+            yield Problem("tables", f"at most {TABLES_MAX} tables", f"{len(self.tables)} tables")
+            return
+        if self.tables and self.mode in set(Mode) - TABLE_MODES:
+            yield Problem("tables", f"mode {either(mode.name for mode in sorted(TABLE_MODES))}", Mode(self.mode).name)
+        names = {tensor.name for tensor in self.tensors} if self.tables else set()
+        for table in self.tables:
+            where = f"tables[{shown(repr(table.name))}]"
+            yield from table.validate(where)
+            if table.name in names:
+                yield Problem(f"{where}.name", "a name that no tensor or other table has", table.name)
+            names.add(table.name)
 
     def _group_problems(self) -> Iterator[Problem]:
         groups = self.param_groups
@@ -318,7 +341,7 @@ class ModelSpec:
         return most
 
     def _tensor_problems(self) -> Iterator[Problem]:
-        if not 1 <= len(self.tensors) <= TENSORS_MAX:
+        if not (self.tensors or self.tables) or len(self.tensors) > TENSORS_MAX:
             yield Problem("tensors", f"1 to {TENSORS_MAX} tensors", f"{len(self.tensors)} tensors")
             return
         seen: set[str] = set()

@@ -25,7 +25,7 @@ from paramserver.worker.concurrency.tasks import beside, first_of
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller
 from paramserver.worker.pull.replicas import Replicas
-from paramserver.worker.spec import check_trained
+from paramserver.worker.spec import check_no_tables, check_trained
 from paramserver.worker.transport.network import Network
 
 SAVE_TIMEOUT_S = 600.0
@@ -96,6 +96,7 @@ class Saver:
         lease ended."""
         model = self.model = await self._catalogue.describe(name)
         check_trained(model.spec)
+        check_no_tables(model.spec, "saving")
         if not model.open:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until a worker has initialized it")
 
@@ -131,6 +132,7 @@ class Saver:
         version even if training stalls. As `run` otherwise."""
         self.model = model
         async with self._released(model, pin):
+            check_no_tables(model.spec, "a backup")
             self.step = pin.step
             pulling = self._pull(model, pin, progress, exact=exact)
             blocks = await beside(pulling, self._keep(model, pin))

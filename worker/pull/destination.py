@@ -58,7 +58,7 @@ class HeldWeights:
         """Fill `out` and return it. A second call changes nothing."""
         out = self.out
         with self._lock:
-            if self.flat.blocks:
+            if self.flat.blocks or not self._layout.blocks:
                 out.version, out.versions = NO_VERSION, ()
                 for block, values in self.flat.blocks.items():
                     floats(values, out.flat[self._layout.block_slice(block)])

@@ -146,8 +146,10 @@ class Puller:
         wanted = None if blocks is None else set(blocks)
         order = _Order(want, target, {})
         shards = []
-        for shard in self._model().shards:
-            missing = [one for one in range(shard.first, shard.first + shard.count) if wanted is None or one in wanted]
+        for part, shard in enumerate(self._model().shards):
+            # A model that has only tables takes its version from their parts, which are blocks without elements.
+            here = range(shard.first, shard.first + shard.count) if self._layout.blocks else (part,)
+            missing = [one for one in here if wanted is None or one in wanted]
             if missing:
                 shards.append((shard, missing))
         at_once_max = max(1, PIECES_MAX // max(1, len(shards)))
@@ -165,7 +167,7 @@ class Puller:
         return await self.pull(Want(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
 
     async def _group(self, shard: Shard, missing: list[int], order: _Order, at_once_max: int) -> None:
-        size = max(1, min(PIECE_BLOCKS_MAX, PIECE_BYTES // self._layout.block_bytes(0)))
+        size = max(1, min(PIECE_BLOCKS_MAX, PIECE_BYTES // max(1, self._layout.block_bytes(0))))
         pieces = deque(set(missing[start : start + size]) for start in range(0, len(missing), size))
         at_once = min(len(pieces), at_once_max, PIECES_A_REPLICA * len(self._cluster.addresses(shard.group)))
 
@@ -275,7 +277,7 @@ class Puller:
             model=model.model,
             generation=model.generation,
             placement_epoch=model.placement_epoch,
-            blocks=sorted(missing) if len(missing) < shard.count else (),
+            blocks=sorted(missing) if len(missing) != shard.count else (),
             codec=int(self._codec),  # type: ignore[arg-type]
             if_newer_than=want.newer_than,
             part=want.part,

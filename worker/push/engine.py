@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, TypeVar
@@ -38,11 +38,14 @@ from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.group_step import GroupStep, ranges
+from paramserver.worker.push.row_step import step_for
 from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.tables.lookup import RowReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import Budget
 
+T = TypeVar("T")
 Arrived = TypeVar("Arrived", bound=Target)
 
 AGAIN_MAX = 8
@@ -107,6 +110,8 @@ class Engine:
         self.codec = codec
         self.weights_codec = weights_codec
         self.layout = Layout(model.spec)
+        self.blocks = self.layout.blocks + model.parts
+        """The number of blocks that take a step, including the parts of the tables."""
         self._feedback = ErrorFeedback(self.layout, codec) if isinstance(codec, GradientCodec) else None
         self.step = 0
         """The next step to compute. This rank has seen every block at this version."""
@@ -118,16 +123,17 @@ class Engine:
         self._seen = 0
         self._lease: RankLease | None = None
         self._pushers: dict[int, GroupPusher] = {}
-        self._puller = Puller(
-            network=network,
-            cluster=cluster,
-            routes=routes,
-            model=lambda: self.model,
-            layout=self.layout,
-            codec=weights_codec,
-            replicas=replicas,
-            unknown=lambda: catalogue.check_exists(self.model),
-        )
+        reading: dict[str, Any] = {
+            "network": network,
+            "cluster": cluster,
+            "routes": routes,
+            "model": lambda: self.model,
+            "layout": self.layout,
+            "codec": weights_codec,
+            "replicas": replicas,
+            "unknown": lambda: catalogue.check_exists(self.model),
+        }
+        self._puller, self.rows = Puller(**reading), RowReader(**reading)
         self._newest = NewestPuller(self._puller)
         self._flight: StepInFlight | None = None
         self._failure: ParameterServerError | None = None
@@ -218,9 +224,9 @@ class Engine:
         if self._feedback is not None:
             self._feedback.begin(step)
         control = control or StepControl(self.layout)
-        control.changed = self._nudge
+        control.changed, control.blocks = self._nudge, self.blocks
         parts = {
-            shard.group: self._group_step(
+            shard.group: step_for(self.model, shard, self._group_step)(
                 step=step,
                 first=shard.first,
                 count=shard.count,
@@ -290,7 +296,7 @@ class Engine:
 
     def _check_held(self, flight: StepInFlight) -> None:
         """Fail if a leader ignored the hold. In elastic training, blocks may have had the step without this rank."""
-        applied = self.layout.blocks - len(flight.unacknowledged)
+        applied = self.blocks - len(flight.unacknowledged)
         if self._elastic:
             applied -= flight.duplicates
         if applied and self._held().step == flight.step:
@@ -427,7 +433,7 @@ class Engine:
         self.norm = flight.control.norm
         self.identical = flight.control.identical and flight.gradient and not flight.unacknowledged
         if flight.tensors is not None:
-            mark(flight.tensors, dict.fromkeys(range(self.layout.blocks), PulledBlock(self.step)))
+            mark(flight.tensors, dict.fromkeys(range(self.layout.blocks or 1), PulledBlock(self.step)))
         if not flight.done.done():
             flight.done.set_result(None)
 
@@ -483,6 +489,22 @@ class Engine:
         """Pull the weights that follow a step which is done."""
         await self.pull(tensors, version=flight.version)
 
+    async def at_own_step(self, read: Callable[[int], Awaitable[T]]) -> T:
+        """Read the version that this rank computes its next step with. If a step was submitted, wait for it first. An
+        elastic rank that was left behind reads a newer version, and its next push is passed over."""
+        flight = self._flight
+        if flight is not None and self.in_flight and flight.control.rows is not None:
+            await asyncio.wait([flight.done])
+        self.check()
+        version = self.step
+        while True:
+            try:
+                return await read(version)
+            except Gone:
+                if not self._elastic:
+                    raise
+                version = await self._rejoin(version)
+
     async def _pull_own(self, tensors: Arrived, blocks: Collection[int] | None) -> Arrived:
         """The version to compute the next step with, also if steps were made without this rank."""
         self.step = self._seen = max(self.step, self._held().step)
@@ -519,7 +541,10 @@ class Engine:
         if flight is not None and not flight.done.done():
             parts = self._why_pushing(flight)
         else:
-            parts = [f"group {group}: {problem}" for group, problem in sorted(self._puller.problems.items())]
+            parts = [
+                f"group {group}: {problem}"
+                for group, problem in sorted((self._puller.problems | self.rows.problems).items())
+            ]
         unreachable = self._watchers.unreachable()
         if unreachable:
             nodes = listed(unreachable, ", ")

@@ -34,6 +34,7 @@ from paramserver.server.rpc.pull import Puller, Wanted, checked
 from paramserver.server.rpc.pull_lanes import PullLanes, Replies
 from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.rpc.read_budget import Held, NoRoom, WritingRoom
+from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, load_rows
 from paramserver.server.rpc.turns import Turns
 from paramserver.server.security.tokens import check_model, limited
 from paramserver.server.shard.leader import ShardLeader
@@ -111,6 +112,8 @@ class DataService:
             "Gather": calls.unary(pb.GatherRequest, self._values.gather),
             "PutState": calls.unary(pb.PutStateRequest, self._values.put_state),
             "GetState": calls.unary(pb.GetStateRequest, self._values.get_state),
+            "Lookup": calls.server_stream(pb.LookupRequest, self._lookup, bounded=check_lookup_bytes),
+            "LoadRows": calls.unary(pb.LoadRowsRequest, partial(load_rows, self._leader_for)),
         }
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
@@ -261,7 +264,7 @@ class DataService:
                 if frame.hello is not None:
                     raise invalid("hello", "one hello, in the first frame", "another one")
                 admitted = asyncio.Event()
-                outbox.unanswered += 1
+                outbox.unanswered += not frame.more
                 load.pushed(len(frame.payload))
                 stream.offer(frame, admitted.set)
                 del frame
@@ -345,6 +348,26 @@ class DataService:
                     continue
                 async with self._turns.turn(place, partial(self._write_wait, replies)):
                     await self._write_pulled(wanted, frame, replies)
+
+    async def _lookup(self, request: pb.LookupRequest, context: Context) -> None:
+        if request.cluster != self._cluster:
+            raise Refusal(Reason.WRONG_CLUSTER, "the request is for another cluster", field="cluster")
+        self._check_model(request.group, request.model, Reason.NOT_FOUND)
+        lookup = Lookup(request, self._puller, self._leaders, self._writing)
+        try:
+            async with (
+                contextlib.aclosing(lookup.frames(context.time_remaining())) as frames,
+                Replies(request, context, self._pull_lanes) as replies,
+            ):
+                async for frame in frames:
+                    await replies.begin()
+                    self._load.stream(request.group, request.model).pulled(len(frame.payload))
+                    async with self._writing.write():
+                        await replies.write(frame)
+        except TimeoutError:
+            raise self._busy.not_reading(self._limits.reader_patience_ms) from None
+        except NoRoom:
+            raise self._busy.refusal("limit reached for rows queued for lookups (--pulls-bytes-max)") from None
 
     async def _write_wait(self, replies: Replies) -> None:
         try:

@@ -27,7 +27,7 @@ from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.reads import BlockRead, Reads, Value, Waiter, not_open, stale_epoch, unknown_model
 from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Updated
 from paramserver.server.shard.spectator import Spectator
-from paramserver.server.shard.state import ShardInfo
+from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.streams import InitialStream, PushStream, Sink, Stream, StreamState
 from paramserver.server.shard.window import SumWindow
 from paramserver.wire.codecs import Codec
@@ -155,6 +155,10 @@ class ShardLeader:
         if not self._may_serve():
             raise self._not_sound(Reason.DAMAGED)
         return self.reads.read(want, wake, certain=self._leading)
+
+    def shard(self, model: int) -> Shard | None:
+        """This replica's shard of a model."""
+        return self._machine.shards.get(model)
 
     def encoded(self, value: Value, codec: Codec, done: Callable[[EncodedBlock], None]) -> None:
         """Call `done` with the value in that codec: at once if it is encoded already, otherwise when a worker thread

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from enum import Enum
+from pathlib import Path
 
 import numpy as np
 
@@ -23,6 +24,7 @@ from paramserver.server.shard.commands import (
     DeleteShard,
     HoldShard,
     InitialBlock,
+    LoadRows,
     OpenShard,
     PinShard,
     SetRate,
@@ -30,15 +32,15 @@ from paramserver.server.shard.commands import (
     Small,
     UnpinShard,
     UpdateBlock,
-    decode,
     target_of,
 )
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.kinds import decode, new_shard
 from paramserver.server.shard.rank_values import AddGathered, PutState, ValuesRejected
 from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Result, Stored, Updated
-from paramserver.server.shard.state import Shard, new_shard
+from paramserver.server.shard.state import Shard, first_info
 from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Hold, Pin, RateFrom
 from paramserver.wire import clocks
 from paramserver.wire.errors import Refusal
@@ -54,10 +56,12 @@ class StepOrder(Enum):
 
 
 class ShardMachine:
-    """All shards of one group. `shards` is replaced as a whole when one comes or goes."""
+    """All shards of one group. `shards` is replaced as a whole when one comes or goes. `spill`: a directory for the
+    old rows that snapshots and pins of tables need; with None they stay in memory."""
 
-    def __init__(self, group: GroupId) -> None:
+    def __init__(self, group: GroupId, spill: Path | None = None) -> None:
         self.group = group
+        self._spill = spill
         self.shards: Mapping[int, Shard] = {}
         self.deleted: Deleted = NOTHING_DELETED
         self.snapshot_cost: CopyOnWriteCost | None = None
@@ -94,6 +98,8 @@ class ShardMachine:
                     return self._delete(command)
                 case AddGathered() | PutState():
                     return self._store(command)
+                case LoadRows():
+                    return self._load_rows(command)
 
     def snapshot(self) -> Iterator[Payload]:
         """The chunks refer to the state's own buffers. Weights are immutable; slots are borrowed, so the next update
@@ -124,7 +130,7 @@ class ShardMachine:
     def restore(self, chunks: Iterator[memoryview]) -> None:
         """All or nothing. Raises `SnapshotDamaged`."""
         self.end_snapshot()
-        shards, self.deleted = snapshots.load(chunks)
+        shards, self.deleted = snapshots.load(chunks, self._spill)
         self.shards = {shard.info.create.model: shard for shard in shards}
 
     def size_bytes(self) -> int:
@@ -132,7 +138,7 @@ class ShardMachine:
 
     # --- updates -----------------------------------------------------------------------------------------------------
 
-    def _update(self, command: UpdateBlock) -> Updated | Duplicate | Rejected:
+    def _update(self, command: UpdateBlock) -> Updated | Duplicate | Rejected | Stored:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
             return _rejected(command, found)
@@ -167,7 +173,12 @@ class ShardMachine:
         elif info.steps.holds(command.step):
             return _rejected(command, RejectReason.HELD, version)
         if command.kind is PushKind.GRADIENT:
-            now = found.update(index, command)
+            try:
+                now = found.update(index, command)
+            except CommandError:
+                return _rejected(command, RejectReason.MALFORMED, version)
+            if now.version == version:
+                return Stored(model=command.model, block=command.block, epoch=0)
         else:
             now = found.pass_over(index, None if command.grouped is None else command.grouped.norm)
         if now.encodings is None:
@@ -206,10 +217,11 @@ class ShardMachine:
         if problems:
             message = "; ".join(str(problem) for problem in problems)
             return Answer(model=command.model, ok=False, reason=RejectReason.SPEC, message=message)
-        shard = new_shard(command) if command.blocks > 0 else None
-        if shard is None or command.first_block + command.blocks > shard.info.layout.blocks:
+        info = first_info(command)
+        if not info.fits:
             message = f"blocks {command.first_block} + {command.blocks} are not in the model"
             return Answer(model=command.model, ok=False, reason=RejectReason.NOT_HERE, message=message)
+        shard = new_shard(info, self._spill)
         self.shards = {**self.shards, command.model: shard}
         return self._answer(shard, ok=True, changed=True)
 
@@ -269,6 +281,20 @@ class ShardMachine:
         if shard.part_problem(command.block, command.part, command.scalars, loaded=command.loaded):
             return RejectReason.MALFORMED
         return RejectReason.EPOCH if command.epoch < shard.private[index].initial_epoch else None
+
+    def _load_rows(self, command: LoadRows) -> Answer:
+        found = self._find(command.model, command.generation)
+        if isinstance(found, RejectReason):
+            return Answer(model=command.model, ok=False, reason=found, message="initial rows")
+        if found.info.is_open:
+            return self._answer(found, ok=False, reason=RejectReason.ALREADY_OPEN, message="the model is open")
+        if command.epoch < max(1, found.private[-1].initial_epoch):
+            return self._answer(found, ok=False, reason=RejectReason.EPOCH, message="another client initializes it")
+        try:
+            found.load_rows(command)
+        except CommandError as error:
+            return self._answer(found, ok=False, reason=RejectReason.MALFORMED, message=str(error))
+        return self._answer(found, ok=True)
 
     def _open(self, command: OpenShard) -> Answer:
         found = self._find(command.model, command.generation)

@@ -33,9 +33,9 @@ from paramserver.wire.codecs import (
     floats,
     scan,
 )
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import NO_NORM, SKIPPED, PushFrame, PushKind
-from paramserver.wire.gradient_codecs import received
+from paramserver.wire.gradient_codecs import check_size, received
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.norms import norm_of
 from paramserver.wire.spec import Mode
@@ -44,10 +44,12 @@ from paramserver.wire.tree import TreeSum, weighted
 
 @dataclass(frozen=True, slots=True)
 class Complete:
-    """Every rank's contribution is in: the command and its CRC32C."""
+    """Every rank's contribution is in: the command and its CRC32C. `more`: the further commands of an update that is
+    too large for one log entry. They may be logged in any order."""
 
     payload: memoryview
     crc: int
+    more: tuple[Complete, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +62,8 @@ class Summed:
     body_crc: int
     norm: float
     holds_buffers: bool
+    squares: tuple[float, ...] = ()
+    """If given, numbers whose exact sum is the squared norm."""
 
     def complete(self, norm: float = NO_NORM) -> Complete:
         """The command, with the norm of the whole gradient. Call it once; it reads no values."""
@@ -107,6 +111,18 @@ class OpenSum:
         self._codec = info.codec_of(block, info.create.spec.log_codec)
         self._tree: TreeSum | None = TreeSum(self._ranks)
         self._arrived = 0
+
+    @staticmethod
+    def check(info: ShardInfo, frame: PushFrame) -> None:
+        """Raises `Refusal` if the frame does not have the form of a gradient of its block."""
+        if frame.more:
+            raise invalid("more", "a block in one frame", "a frame that is continued")
+        check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
+
+    @staticmethod
+    def window_bytes(info: ShardInfo, block: int) -> int:
+        """Memory for one contribution: sums are float32, whatever codec it arrived in."""
+        return 4 * info.layout.block_elements(block)
 
     def take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None:
         """Add a rank's contribution. None while others are missing, or when the sum was abandoned."""
@@ -190,18 +206,8 @@ class OpenSum:
     def _checked(self, rank: int, frame: PushFrame) -> Values | None:
         if frame.kind is not PushKind.GRADIENT or not self._info.weight_of(rank):
             return None
-        # The CRC covers the whole way from the worker's memory; TCP's checksum is weak.
         found, known_finite = scan(frame.codec, frame.payload)
-        if found != frame.crc:
-            raise Refusal(
-                Reason.CHECKSUM,
-                f"block {frame.block} of step {frame.step}: the payload's CRC32C is {found:#010x}, "
-                f"the header says {frame.crc:#010x}",
-                field="crc",
-                expected=f"{found:#010x}",
-                received=f"{frame.crc:#010x}",
-                rank=rank,
-            )
+        check_crc(rank, frame, found)
         values = received(frame.codec, frame.payload, self._elements)
         if not (self._allowed or known_finite or finite(values)):
             raise self._non_finite(floats(values), first_non_finite(values), f"rank {rank}", rank)
@@ -266,6 +272,20 @@ class OpenSum:
         if kind is PushKind.SKIP or not math.isfinite(norm):
             norm = SKIPPED
         return Summed(command, buffer, body_crc, norm, self._holds_buffers)
+
+
+def check_crc(rank: int, frame: PushFrame, found: int) -> None:
+    """The CRC covers the whole way from the worker's memory; TCP's checksum is weak. Raises `Refusal`."""
+    if found != frame.crc:
+        raise Refusal(
+            Reason.CHECKSUM,
+            f"block {frame.block} of step {frame.step}: the payload's CRC32C is {found:#010x}, "
+            f"the header says {frame.crc:#010x}",
+            field="crc",
+            expected=f"{found:#010x}",
+            received=f"{frame.crc:#010x}",
+            rank=rank,
+        )
 
 
 class _Scratch(threading.local):

@@ -7,8 +7,9 @@ unless it is the same buffer, slots, what is pinned of it; magic again at the en
 have no `ShardsDeleted` and a bare `CreateShard`, 1 no `ShardSteps`. Format 4 is written only if a model has parameter
 groups or values of ranks, so that older servers can read every other snapshot. It adds, after each shard's blocks, a
 u32 count and that many `Gathered`, then the same for `RankRecord`, each behind its u32 length; a block's head has the
-high bits of its count of scalars. Chunks may be cut anywhere on the way. Invariants: loading gives the same digests as
-were dumped, or raises; nothing of the old state is touched. Must not know: files, networks.
+high bits of its count of scalars. Format 6 is format 4 with tables, and is written only if a model has any: the rows of
+such a shard precede its blocks (`server/table/shard.py`). Chunks may be cut anywhere on the way. Invariants: loading
+gives the same digests as were dumped, or raises; nothing of the old state is touched. Must not know: files, networks.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import TypeAlias
 
 import numpy as np
@@ -25,8 +27,9 @@ from paramserver.server.shard.commands import create_from_proto, create_to_proto
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.errors import CommandError, SnapshotDamaged
+from paramserver.server.shard.kinds import new_shard
 from paramserver.server.shard.rank_values import Gathered, RankValues
-from paramserver.server.shard.state import DIGESTS_KEPT, Kept, Private, Published, Shard, new_shard
+from paramserver.server.shard.state import DIGESTS_KEPT, Kept, Private, Published, Shard, first_info
 from paramserver.server.shard.step_state import Hold, Pin, RateFrom, Steps
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.checksum import DIGEST_BYTES, crc32c
@@ -36,6 +39,7 @@ from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
 
+MAGIC_6 = b"PSSHARD\x06"
 MAGIC_4 = b"PSSHARD\x04"
 MAGIC = b"PSSHARD\x03"
 MAGIC_2 = b"PSSHARD\x02"
@@ -68,25 +72,28 @@ def dump(
         for shard in shards
     ]
     values = [shard.values for shard in shards]
+    rests = [shard.capture_rest() for shard in shards]
     magic = MAGIC_4 if any(shard.extended for shard in shards) else MAGIC
+    magic = MAGIC_6 if any(shard.info.create.parts for shard in shards) else magic
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()
         yield magic + _COUNT.pack(len(captured)) + _COUNT.pack(len(gone)) + gone
-        for (info, blocks), of_ranks in zip(captured, values, strict=True):
+        for (info, blocks), of_ranks, rest in zip(captured, values, rests, strict=True):
             message = create_to_proto(info.create).SerializeToString()
             view = view_to_proto(info.view).SerializeToString()
             opened = _OPEN.pack(info.is_open, info.open_epoch or 0)
             steps = _steps_to_proto(info.steps).SerializeToString()
             parts = (message, view, steps)
             yield b"".join((*(piece for part in parts for piece in (_COUNT.pack(len(part)), part)), opened))
+            yield from rest
             blocks.reverse()
             while blocks:
                 seen, own, kept, borrowed = blocks.pop()
                 yield from _dump_block(seen, own, kept)
                 borrowed.give_back()
                 del seen, own, kept
-            if magic == MAGIC_4:
+            if magic >= MAGIC_4:
                 yield from _dump_values(of_ranks)
         yield magic
 
@@ -143,17 +150,17 @@ def _dump_block(seen: Published, own: Private, kept: Kept | None) -> Iterator[Ch
             yield array.data.cast("B")
 
 
-def load(chunks: Iterator[memoryview]) -> tuple[list[Shard], Deleted]:
+def load(chunks: Iterator[memoryview], spill: Path | None = None) -> tuple[list[Shard], Deleted]:
     """The shards, and what was deleted. Raises `SnapshotDamaged` for anything that `dump` cannot have written."""
     reader = _Reader(chunks)
     try:
         magic = reader.take(len(MAGIC))
-        if magic not in (MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
+        if magic not in (MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
             raise SnapshotDamaged("not a snapshot of a data group, or of a newer format")
         count, gone = reader.count(SHARDS_MAX), pb.ShardsDeleted()
-        if magic in (MAGIC, MAGIC_4):
+        if magic >= MAGIC:
             gone.ParseFromString(reader.take(reader.count(PART_BYTES_MAX)))
-        shards = [_load_shard(reader, magic) for _ in range(count)]
+        shards = [_load_shard(reader, magic, spill) for _ in range(count)]
         if reader.take(len(MAGIC)) != magic or not reader.at_end():
             raise SnapshotDamaged("the snapshot does not end where it should")
     except (CommandError, DecodeError, Refusal, struct.error, ValueError) as error:
@@ -161,10 +168,10 @@ def load(chunks: Iterator[memoryview]) -> tuple[list[Shard], Deleted]:
     return shards, Deleted(gone.settled, frozenset(gone.models))
 
 
-def _load_shard(reader: _Reader, magic: bytes) -> Shard:
+def _load_shard(reader: _Reader, magic: bytes, spill: Path | None) -> Shard:
     create_message, view_message, steps_message = pb.ShardCommand(), pb.View(), pb.ShardSteps()
     raw = reader.take(reader.count(PART_BYTES_MAX))
-    if magic in (MAGIC, MAGIC_4):
+    if magic >= MAGIC:
         create_message.ParseFromString(raw)
     else:
         create_message.create.ParseFromString(raw)
@@ -172,11 +179,12 @@ def _load_shard(reader: _Reader, magic: bytes) -> Shard:
     if magic != MAGIC_1:
         steps_message.ParseFromString(reader.take(reader.count(PART_BYTES_MAX)))
     create = create_from_proto(create_message)
-    if create.spec.validate() or create.blocks < 1:
+    if create.spec.validate():
         raise SnapshotDamaged(f"model {create.model}: the spec is not valid")
-    shard = new_shard(create)
-    if create.first_block + create.blocks > shard.info.layout.blocks:
+    info = first_info(create)
+    if not info.fits:
         raise SnapshotDamaged(f"model {create.model}: blocks outside the model")
+    shard = new_shard(info, spill)
     is_open, epoch = _OPEN.unpack(reader.take(_OPEN.size))
     shard.info = replace(
         shard.info,
@@ -184,9 +192,10 @@ def _load_shard(reader: _Reader, magic: bytes) -> Shard:
         open_epoch=epoch if is_open else None,
         steps=_steps_from_proto(steps_message),
     )
-    for index in range(create.blocks):
+    shard.restore_rest(reader.take)
+    for index in range(info.size):
         _load_block(reader, shard, index)
-    if magic == MAGIC_4:
+    if magic >= MAGIC_4:
         shard.values = _load_values(reader)
     return shard
 
@@ -231,7 +240,7 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
         if values is not None and crc32c(values.data.cast("B")) != expected:
             raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: weights do not fit their CRC")
     slots = tuple(reader.floats(elements, writeable=True) for _ in range(shard.slots_of(index)))
-    if len(numbers) != len(first_scalars(shard.info.layout, shard.info.create.first_block + index)):
+    if len(numbers) != len(first_scalars(shard.info.layout, shard.info.block_at(index))):
         raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: {len(numbers)} scalars")
     shard.private[index] = Private(slots, numbers, epoch, parts or 1)
     shard.published[index] = Published(

@@ -10,14 +10,16 @@ know: logs, streams.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from dataclasses import field, replace
 
 import numpy as np
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.server.shard.commands import CreateShard, Loaded, Target, UpdateBlock
+from paramserver.server.shard.commands import CreateShard, Loaded, LoadRows, Target, UpdateBlock
 from paramserver.server.shard.copy_on_write import BorrowedBlock, CopyOnWriteCost
 from paramserver.server.shard.encodings import Encodings
+from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.rank_values import NO_VALUES, RankValues
 from paramserver.server.shard.step_state import NO_STEPS, Pin, RateFrom, Steps
 from paramserver.wire import clocks
@@ -97,7 +99,26 @@ class ShardInfo:
     def index_of(self, block: int) -> int | None:
         """The index of a block in this shard; None when another group has it."""
         index = block - self.create.first_block
-        return index if 0 <= index < self.create.blocks else None
+        if 0 <= index < self.create.blocks:
+            return index
+        return self.create.blocks if self.create.parts and block == self.layout.blocks + self.create.part else None
+
+    def block_at(self, index: int) -> int:
+        """The number of the block at that index. The part of the tables, if there is one, comes last."""
+        create = self.create
+        return create.first_block + index if index < create.blocks else self.layout.blocks + create.part
+
+    @property
+    def size(self) -> int:
+        """The number of blocks in this shard, including the part of the tables."""
+        return self.create.blocks + bool(self.create.parts)
+
+    @property
+    def fits(self) -> bool:
+        """Whether the shard is not empty, and all that it names exists in the model."""
+        create = self.create
+        parts_fit = create.part < create.parts if create.spec.tables else not create.parts
+        return self.size > 0 and parts_fit and create.first_block + create.blocks <= self.layout.blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,9 +196,9 @@ class Shard:
 
     def __init__(self, info: ShardInfo) -> None:
         self.info = info
-        self.published: list[Published] = [Published(info.first_version) for _ in range(info.create.blocks)]
-        self.private: list[Private] = [Private() for _ in range(info.create.blocks)]
-        self.kept: list[Kept | None] = [None] * info.create.blocks
+        self.published: list[Published] = [Published(info.first_version) for _ in range(info.size)]
+        self.private: list[Private] = [Private() for _ in range(info.size)]
+        self.kept: list[Kept | None] = [None] * info.size
         """For each block the pinned version once the block has reached it, and until then the version before, in case
         that step is never finished. Any thread may read it."""
         self._borrowed: list[BorrowedBlock] | None = None
@@ -213,7 +234,7 @@ class Shard:
         return bool(self.info.create.spec.param_groups) or self.values != NO_VALUES
 
     def slots_of(self, index: int) -> int:
-        return 0 if self.info.layout.holds_buffers(self.info.create.first_block + index) else self.slots
+        return 0 if self.info.layout.holds_buffers(self.info.block_at(index)) else self.slots
 
     def norm_in(self, scalars: tuple[float, ...]) -> float:
         return scalars[0] if self.info.create.spec.param_groups else NO_NORM
@@ -222,7 +243,7 @@ class Shard:
         return clocks.in_scalars(self.info.create.spec, scalars)
 
     def elements(self, index: int) -> int:
-        return self.info.layout.block_elements(self.info.create.first_block + index)
+        return self.info.layout.block_elements(self.info.block_at(index))
 
     def part_problem(self, block: int, part: int, scalars: tuple[float, ...], *, loaded: bool) -> str:
         """Why this shard refuses such initial values; empty when it accepts them."""
@@ -282,7 +303,7 @@ class Shard:
         weights.flags.writeable = False
         before = self.private[index]
         slots = tuple(np.zeros(weights.size, FLOAT) for _ in range(self.slots_of(index)))
-        first_scalars = groups.first_scalars(self.info.layout, self.info.create.first_block + index)
+        first_scalars = groups.first_scalars(self.info.layout, self.info.block_at(index))
         if before.parts and before.initial_epoch == epoch:
             self._release(index, _buffers(self.published[index]))
             self.private[index] = replace(before, scalars=scalars or first_scalars)
@@ -293,6 +314,10 @@ class Shard:
         ticks = self.clocks_in(self.private[index].scalars)
         version = sum(ticks) if ticks else self.info.first_version
         self.published[index] = Published(version, weights, crc32c(weights.data.cast("B")), norm=norm, clocks=ticks)
+
+    def load_rows(self, command: LoadRows) -> None:
+        """Store initial rows of a table. Raises `CommandError` before any change."""
+        raise CommandError("the model has no tables")
 
     def open(self, epoch: int) -> None:
         """Take no more initial values. From here on digests are comparable between replicas."""
@@ -321,7 +346,8 @@ class Shard:
         return Kept(block.version, block.weights, block.crc, private.slots, private.scalars)
 
     def update(self, index: int, command: UpdateBlock) -> Published:
-        """Let the optimizer make the next version. Returns what is published now."""
+        """Let the optimizer make the next version. Returns what is published now. A subclass may keep the version until
+        further commands have arrived, and raises `CommandError` before any change if the command is malformed."""
         block, private = self.published[index], self.private[index]
         if block.weights is None or command.values is None:
             raise ValueError("an update needs weights and values")
@@ -389,7 +415,7 @@ class Shard:
         norm = self.norm_in(self.private[index].scalars)
         ticks = self.clocks_in(self.private[index].scalars) if before.clocks else ()
         now = Published(version, weights, crc, before.weights, before.crc, known, encodings, norm, ticks)
-        if now.encodings is not None and not self.info.layout.holds_buffers(self.info.create.first_block + index):
+        if now.encodings is not None and not self.info.layout.holds_buffers(self.info.block_at(index)):
             for codec in self.wanted:
                 now.encodings.make(codec)
         self.published[index] = now
@@ -403,6 +429,10 @@ class Shard:
         arrays = () if weights is None else (weights, *private.slots)
         return block_digest(version, (array.data.cast("B") for array in arrays), private.scalars)
 
+    def check_rest(self, index: int) -> Callable[[], str] | None:
+        """A check of the block's memory beyond its digest, for any thread. It returns what is corrupt, if anything."""
+        return None
+
     # --- snapshots -------------------------------------------------------------------------------------------------
 
     def lend(self, cost: CopyOnWriteCost) -> list[BorrowedBlock]:
@@ -412,6 +442,13 @@ class Shard:
             for seen, own in zip(self.published, self.private, strict=True)
         ]
         return self._borrowed
+
+    def capture_rest(self) -> Iterator[bytes | memoryview]:
+        """The state that the shard has besides its blocks, as it is at the time of this call."""
+        return iter(())
+
+    def restore_rest(self, take: Callable[[int], bytes]) -> None:
+        """Read what `capture_rest` wrote, before the blocks are read. Raises ValueError."""
 
     def end_lending(self) -> None:
         self._borrowed = None
@@ -461,10 +498,10 @@ def _buffers(block: Published) -> tuple[Flat, ...]:
     return tuple(buffer for buffer in held if buffer is not None)
 
 
-def new_shard(create: CreateShard) -> Shard:
-    """A shard without values; its view has number 0 and holds no rank."""
+def first_info(create: CreateShard) -> ShardInfo:
+    """Of a new shard: its view has number 0 and holds no rank."""
     view = View(0, 0, (0,) * create.spec.ranks)
-    return Shard(ShardInfo(create, Layout(create.spec), view, steps=_first_steps(create.loaded)))
+    return ShardInfo(create, Layout(create.spec), view, steps=_first_steps(create.loaded))
 
 
 def _first_steps(loaded: Loaded | None) -> Steps:

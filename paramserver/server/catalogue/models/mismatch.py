@@ -24,6 +24,7 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
             "block_bytes",
             "log_codec",
             "param_groups",
+            "tables",
         )
         if (here := getattr(existing, field)) != (there := getattr(asked, field))
     ]
