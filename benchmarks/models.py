@@ -16,7 +16,7 @@ import os
 import statistics
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -136,6 +136,12 @@ def timed(call: Callable[[int], object]) -> dict[str, float]:
 
 def learn(name: str, seed: int) -> dict[str, Any]:
     """Held-out accuracy after so many steps."""
+    accuracy = {step: judge(weights) for step, weights, judge in trained(name, seed)}
+    return {"network": name, "seed": seed, "accuracy": accuracy}
+
+
+def trained(name: str, seed: int) -> Iterator[tuple[int, Mapping[str, Any], Callable[[Mapping[str, Any]], float]]]:
+    """At each of LEARN_STEPS: the step, the weights, and a function that returns the held-out accuracy of weights."""
     ranks = 2
     given: dict[str, Any] = {"seed": seed, "ranks": ranks, "network": name, "optimizer": parse_optimizer("adam", name)}
     config = TrainConfig(servers="127.0.0.1:1", **given)
@@ -144,7 +150,10 @@ def learn(name: str, seed: int) -> dict[str, Any]:
     images, labels = data.held_out_images(), data.held_out.labels
     weights = layout.flatten(network.initial(seed))
     block = Block(config.optimizer, weights)
-    accuracy = {}
+
+    def accuracy(of: Mapping[str, Any]) -> float:
+        return round(float((network.logits(of, images).argmax(axis=1) == labels).mean()), 4)
+
     for step in range(LEARN_STEPS[-1]):
         total = np.zeros_like(weights)
         for source in sources:
@@ -153,9 +162,7 @@ def learn(name: str, seed: int) -> dict[str, Any]:
             total += layout.flatten(gradient)
         weights = block.update(weights, total / np.float32(ranks))
         if step + 1 in LEARN_STEPS:
-            right = network.logits(layout.unflatten(weights), images).argmax(axis=1) == labels
-            accuracy[step + 1] = round(float(right.mean()), 4)
-    return {"network": name, "seed": seed, "accuracy": accuracy}
+            yield step + 1, layout.unflatten(weights), accuracy
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import recovery, report
+from benchmarks import export, recovery, report
 from benchmarks.commits import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
@@ -60,6 +60,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "core-step": lambda: report.core_step(stored("core_step")),
     "models": lambda: report.models(stored("models")),
     "learned": lambda: report.learned(stored("models_learned")),
+    "export": lambda: export.table(stored("export")),
     "mutations": catalogue.table,
 }
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from paramserver.worker.locks import Lock
     from paramserver.worker.model import Model
     from paramserver.worker.model_tables import Table, TableRows, Tables
+    from paramserver.worker.publish.export import load_weights
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
     from paramserver.worker.push.handover import Handover
@@ -53,6 +54,7 @@ _HOMES = {
     "Weights": "paramserver.worker.publish.subscriber",
     "asp": "paramserver.worker.spec",
     "bsp": "paramserver.worker.spec",
+    "load_weights": "paramserver.worker.publish.export",
     "replay": "paramserver.worker.replaying",
     "rounds": "paramserver.worker.spec",
     "ssp": "paramserver.worker.spec",
@@ -84,6 +86,7 @@ __all__ = [
     "bsp",
     "connect",
     "errors",
+    "load_weights",
     "replay",
     "rounds",
     "ssp",

@@ -72,6 +72,7 @@ COMMANDS = (
     Command("model show", "show one model in detail", "paramserver.cli.models:SHOW"),
     Command("model rounds", "list the workers that contributed to each round", "paramserver.cli.models:ROUNDS"),
     Command("model save", "save a checkpoint while the model trains", "paramserver.cli.models:SAVE"),
+    Command("model export", "write compressed weights for inference", "paramserver.cli.export:EXPORT"),
     Command("model load", "load a checkpoint", "paramserver.cli.models:LOAD"),
     Command("model delete", "delete a model on all servers", "paramserver.cli.models:DELETE"),
     Command("weights list", "list published weights and their versions", "paramserver.cli.weights:LIST"),

@@ -6,20 +6,22 @@ Owns the flags, and what each error is told as. Must not know: HTTP, how weights
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from paramserver.cli import blas, codes, flags
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import connected, say_if_missing
+from paramserver.cli.models import connected, say_if_missing, told
 from paramserver.cli.text import SENTENCE_MAX, escape
 
 if TYPE_CHECKING:
     from paramserver.serving.predictors import Maker
-    from paramserver.serving.replica import Replica
+    from paramserver.serving.replica import Replica, Replicas
+    from paramserver.serving.sources import Source
 
 DESCRIPTION = """\
 Serve predictions at POST /predict from the newest version of published weights, or of a model that is training on the
@@ -46,7 +48,13 @@ FLAGS = (
     Flag(
         "NAME", "name of the published weights or of the model", flags.name_value, metavar="NAME", required=True
     ),
-    flags.SERVERS,
+    flags.SERVERS._replace(required=False),
+    Flag(
+        "--weights",
+        "serve this file from `paramserver model export` without servers; NAME only labels the metrics",
+        flags.path,
+        metavar="FILE",
+    ),
     Flag(
         "--module",
         "the predictor: a function of (weights, inputs), or a class constructed from weights and called with inputs",
@@ -83,6 +91,12 @@ def run(values: flags.Values, problems: list[str]) -> int:
         one.startswith(("--module", "--data")) for one in problems
     ):
         problems.append("expected --module MODULE:NAME, or --data for a network that `paramserver worker` trains")
+    if not (
+        values["servers"]
+        or values["weights"]
+        or any(one.startswith(("--servers", "--weights", "PARAMSERVER_SERVERS")) for one in problems)
+    ):
+        problems.append("--servers is missing, and PARAMSERVER_SERVERS is not set; or serve an export with --weights")
     address = values["listen"]
     host = split_address(address)
     if host is None or not (is_loopback(host[0]) or values["allow_remote"]):
@@ -99,6 +113,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.serving.follower import Follower
     from paramserver.serving.replica import CannotUse
     from paramserver.serving.service import Service
+    from paramserver.serving.sources import Fixed
 
     log_to_stderr()
     raise_limit()  # the usual 1,024 are less than its connections
@@ -120,11 +135,17 @@ def run(values: flags.Values, problems: list[str]) -> int:
         name = escape(values["NAME"])
         print(f"ready name={name} version={replica.version} epoch={replica.epoch} address={address}", flush=True)
 
-    with connected(values) as client:
-        say_if_missing(client, values["NAME"])
-        connect = partial(paramserver.connect, values["servers"], timeout=values["timeout"])
-        tls_problem = partial(_tls_problem, values["servers"])
-        follow = partial(Follower, values["NAME"], client=client, connect=connect, tls_problem=tls_problem)
+    with contextlib.ExitStack() as stack:
+        follow: Callable[[Replicas], Source]
+        if values["weights"] is not None:
+            with told():
+                follow = partial(Fixed, paramserver.load_weights(values["weights"]))
+        else:
+            client = stack.enter_context(connected(values))
+            say_if_missing(client, values["NAME"])
+            connect = partial(paramserver.connect, values["servers"], timeout=values["timeout"])
+            tls_problem = partial(_tls_problem, values["servers"])
+            follow = partial(Follower, values["NAME"], client=client, connect=connect, tls_problem=tls_problem)
         try:
             asyncio.run(service.run(follow, ready))
         except CannotUse as error:

@@ -21,9 +21,9 @@ from typing import Any, NoReturn
 
 from paramserver.http import Answer, HttpServer, client_left, said
 from paramserver.serving.figures import CONTENT_TYPE, Figures
-from paramserver.serving.follower import Follower
 from paramserver.serving.predictors import Maker, MissingTensor
 from paramserver.serving.replica import CannotUse, PredictorFailed, Replica, Replicas
+from paramserver.serving.sources import Source
 from paramserver.text import escape
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ class Service:
         self._make = make
         self._staleness_s_max = staleness_s_max or math.inf
         self._replicas: Replicas | None = None
-        self._follower: Follower | None = None
+        self._follower: Source | None = None
         self._threads = threads
         self._pending = 0
         """Requests that are being computed or are queued."""
@@ -75,7 +75,7 @@ class Service:
         )
         self._server.bind(address)
 
-    async def run(self, follow: Callable[[Replicas], Follower], ready: Callable[[Replica], None]) -> None:
+    async def run(self, follow: Callable[[Replicas], Source], ready: Callable[[Replica], None]) -> None:
         """Serve until SIGTERM or SIGINT. `follow` creates the source of versions. `ready` is called once, with the
         first replica. Raises CannotUse."""
         loop = asyncio.get_running_loop()

@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.cli import codes
+from paramserver.cli import codes, entry
 from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
@@ -234,3 +234,35 @@ def test_the_example_in_the_guide(cluster: Cluster, tmp_path: Path) -> None:
         shell = cluster.start_child("guide", ["/bin/bash", "-c", script], found)
         assert shell.wait(100) == 0, shell.last_words()
     assert expected.strip() in shell.output()
+
+
+def test_an_export_of_a_trained_or_published_model_is_served_without_servers(
+    cluster: Cluster, client: paramserver.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path, initial = tmp_path / "small.safetensors", {"w": np.array([[128.0], [2.0], [-126.0], [0.5]], np.float32)}
+
+    def export(name: str, *words: str) -> tuple[int, str]:
+        code = entry.run(["model", "export", name, str(path), *words, "--servers", cluster.endpoints])
+        return code, "".join(capsys.readouterr())
+
+    for fraction in ("1", "-0.1", "nan", "50%"):
+        code, text = export("trained", f"--prune={fraction}")
+        assert (code, "at least 0 and below 1" in text) == (2, True)
+    assert export("mistyped")[0] == 2
+    with paramserver.Publisher(client, "exported") as publisher:
+        assert "has no weights yet" in export("exported")[1]
+        assert not path.exists()
+        publisher.publish(initial, version=4)
+        assert "exported version 4 of exported" in export("exported", "--dtype", "bf16")[1]
+        assert np.array_equal(paramserver.load_weights(path)["w"], initial["w"])
+    with client.model("trained", initial, optimizer=paramserver.sgd(1.0), rank=0, initial=initial) as model:
+        model.push_pull({"w": np.ones((4, 1), np.float32)}).result()
+        report = json.loads(export("trained", "--dtype", "int8", "--prune", "0.5", "--json")[1])
+    assert (report["version"], report["size"], report["tensors"][0]["largest_error"]) == (1, path.stat().st_size, 1)
+    (tmp_path / "served.py").write_text(MODULE)
+    with ReservedPorts(1) as ports:
+        (port,) = ports.numbers
+        command = [sys.executable, "-m", "paramserver", "serve", "small", "--weights", str(path)]
+        command += ["--module", "served:product", "--listen", f"127.0.0.1:{port}"]
+        await_ready(cluster.start_child("serve an export", command, {"PYTHONPATH": str(tmp_path)}))
+        assert posted(port, "[[2, 1, 1, 1]]") == (200, {"version": 1, "epoch": 1, "predictions": [[127.0]]})

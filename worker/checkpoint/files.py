@@ -32,20 +32,21 @@ _TEXT_MEMBER = f"/{TEXT}"
 _NO_CHECKPOINT = "use a file that `model.save` wrote without --weights-only"
 
 
-def check_path(path: str | os.PathLike[str], *, reading: bool) -> Path:
-    """Check a path before any work is done for it. Raises InvalidArgument."""
+def check_path(path: str | os.PathLike[str], *, reading: bool, library: bool = True) -> Path:
+    """Check a path before any work is done for it. `library`: whether the safetensors package will be needed. Raises
+    InvalidArgument."""
     try:
-        return _checked(Path(os.path.expanduser(path)), reading=reading)
+        return _checked(Path(os.path.expanduser(path)), reading=reading, library=library)
     except OSError as error:
         raise InvalidArgument(f"{str(path)!r}: {error.strerror or error}", "choose another path") from None
 
 
-def _checked(found: Path, *, reading: bool) -> Path:
+def _checked(found: Path, *, reading: bool, library: bool) -> Path:
     if found.is_dir():
         raise InvalidArgument(f"{str(found)!r} is a directory, not a file", "add a file name")
     if _kind(found) not in (SAFETENSORS, NPZ):
         raise InvalidArgument(f"{str(found)!r} has an unknown file extension", f"use {SAFETENSORS} or {NPZ}")
-    if _kind(found) == SAFETENSORS:
+    if library and _kind(found) == SAFETENSORS:
         _safetensors()
     if reading:
         if not found.is_file():
@@ -72,7 +73,7 @@ def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int
     weights = {name: values for one in fragments for name, values in weights_of(one).items()}
     arrays, text = (weights, None) if weights_only else packed_all(fragments)
     try:
-        with _replacing(path) as temporary:
+        with replacing(path) as temporary:
             if _kind(path) == SAFETENSORS:
                 _write_safetensors(temporary, arrays, text)
             else:
@@ -105,7 +106,7 @@ def read_all(path: Path) -> list[Checkpoint]:
 
 
 @contextlib.contextmanager
-def _replacing(path: Path) -> Iterator[Path]:
+def replacing(path: Path) -> Iterator[Path]:
     temporary = sibling(path, prefix=".", suffix=f".{secrets.token_hex(6)}.tmp")
     temporary.touch(0o600, exist_ok=False)
     try:

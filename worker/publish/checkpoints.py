@@ -20,6 +20,7 @@ import numpy as np
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import NonFinite
 from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError, ProtocolError
+from paramserver.worker.publish.compression import KEY, decompress
 from paramserver.worker.publish.contents import Contents, checked, written
 from paramserver.worker.publish.names import unwrapped
 
@@ -61,7 +62,7 @@ def default_name(path: Path) -> str:
 
 
 def _find(directory: Path) -> Path:
-    with _reading(directory):
+    with reading(directory):
         names = sorted(one.name for one in directory.iterdir() if not one.name.startswith(".") and not one.is_dir())
     found = (
         [name for name in STANDARD if name in names][:1]
@@ -99,7 +100,7 @@ def _reject_shard(path: Path) -> None:
 
 def _weight_map(index: Path) -> dict[str, str]:
     """Tensor name -> file name."""
-    with _reading(index):
+    with reading(index):
         found = json.loads(index.read_bytes())
     places = found.get("weight_map") if isinstance(found, dict) else None
     if not places or not isinstance(places, dict) or not all(isinstance(one, str) for one in places.values()):
@@ -138,10 +139,11 @@ def _contents(tensors: Mapping[str, Any]) -> Contents:
 
 def _file(path: Path, key: str | None, report: Report) -> Mapping[str, Any]:
     kind = path.suffix.lower()
-    with _reading(path):
+    with reading(path):
         path.stat()
         if kind == ".safetensors":
-            return Contents(np.fromfile(path, np.uint8))
+            file = Contents(np.fromfile(path, np.uint8))
+            return decompress(file)._contents if KEY in file.metadata else file
         if kind == ".npz":
             return _arrays(path)
         if kind in TORCH:
@@ -152,7 +154,7 @@ def _file(path: Path, key: str | None, report: Report) -> Mapping[str, Any]:
 
 
 @contextlib.contextmanager
-def _reading(path: Path) -> Iterator[None]:
+def reading(path: Path) -> Iterator[None]:
     try:
         yield
     except FileNotFoundError:

@@ -106,10 +106,13 @@ def checked(tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite
     return {_checked_name(name): _typed(name, *bits, dtype, non_finite) for name, bits in found.items()}
 
 
-def written(arrays: Mapping[str, tuple[str, Array]], before: Packed | None = None) -> Packed:
+def written(
+    arrays: Mapping[str, tuple[str, Array]], before: Packed | None = None, metadata: Mapping[str, str] | None = None
+) -> Packed:
     """`arrays`: name -> type as safetensors names it, and the array; of bfloat16 its bits. `before`: as of `packed`."""
     order = sorted(arrays, key=lambda name: (-arrays[name][1].itemsize, name))
-    description, end = {}, 0
+    description: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
+    end = 0
     for name in order:
         kind, array = arrays[name]
         description[name] = {
@@ -262,6 +265,7 @@ class Contents(Mapping[str, Array]):
             first = ALIGNED + length
             data = raw[first:]
             description = json.loads(raw[ALIGNED : ALIGNED + length].tobytes())
+            self.metadata: dict[str, str] = dict(description.get("__metadata__") or {})
             for name, said in sorted(description.items()):
                 if name != "__metadata__":
                     if isinstance(kind := said["dtype"], str) and kind not in TYPES:
@@ -282,7 +286,7 @@ class Contents(Mapping[str, Array]):
     def joined(cls, parts: Sequence[Contents]) -> Contents:
         """All tensors of several, in place."""
         made = cls.__new__(cls)
-        made._raw = None
+        made._raw, made.metadata = None, {}
         known = [part._fingerprints for part in parts if part._fingerprints is not None]
         made._fingerprints = dict(ChainMap(*known)) if len(known) == len(parts) else None
         made.tensors = dict(sorted((name, one) for part in parts for name, one in part.tensors.items()))

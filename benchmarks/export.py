@@ -1,0 +1,68 @@
+"""Size and accuracy of the bundled CNN after each kind of export. Needs no servers, and measures no times.
+
+python -m benchmarks.export --out benchmarks/results/export.json
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import paramserver
+from benchmarks.common import machine, markdown, results
+from benchmarks.models import trained
+from paramserver.wire.spec import NonFinite
+from paramserver.worker.publish.compression import Compression
+from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.export import export
+
+SEEDS = (1, 2, 3, 4, 5)
+KINDS = {
+    "none": Compression(),
+    "--dtype bf16": Compression("bf16"),
+    "--dtype fp16": Compression("fp16"),
+    "--dtype int8": Compression("int8"),
+    "--prune 0.5": Compression(prune=0.5),
+    "--dtype int8 --prune 0.5": Compression("int8", 0.5),
+}
+
+
+def measure(seed: int, path: Path) -> list[dict[str, Any]]:
+    *_, (step, arrays, accuracy) = trained("cnn", seed)
+    weights = paramserver.Weights(Contents(packed(arrays, None, NonFinite.ALLOW).raw), step, 1, "")
+    rows = []
+    for flags, how in KINDS.items():
+        export(weights, path, how)
+        after = accuracy(paramserver.load_weights(path))
+        size = path.stat().st_size / len(weights.safetensors)
+        lost = 100 * (accuracy(arrays) - after)
+        rows.append({"flags": flags, "seed": seed, "size": round(size, 4), "accuracy": after, "lost": round(lost, 2)})
+    return rows
+
+
+def table(result: dict[str, Any]) -> str:
+    rows = []
+    for flags in KINDS:
+        runs = [one for one in result["runs"] if one["flags"] == flags]
+        lost = [one["lost"] for one in runs]
+        accuracy = 100 * statistics.mean(one["accuracy"] for one in runs)
+        figures = [f"{max(one['size'] for one in runs):.3f}", f"{accuracy:.2f} %", f"{statistics.mean(lost):.2f}"]
+        rows.append([flags if flags == "none" else f"`{flags}`", *figures, f"{max(lost):.2f}"])
+    return "\n".join(markdown.grid(["Flags", "Relative size", "Mean accuracy", "Points lost, mean", "Worst"], rows))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as directory:
+        runs = [row for seed in SEEDS for row in measure(seed, Path(directory, "cnn.safetensors"))]
+    about = {"benchmark": "export", "command": machine.command("export"), "versions": machine.versions()}
+    results.write(about | {"runs": runs}, options.out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,86 @@
+"""`paramserver model export`: its flags and its report. Must not know: how weights are compressed."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+
+from paramserver.cli import codes, flags
+from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb
+from paramserver.cli.codes import CommandError
+from paramserver.cli.flags import Flag
+from paramserver.cli.models import SOME, TIMEOUT, connected, told
+from paramserver.cli.text import escape, listing
+
+
+def _fraction(text: str) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        value = -1.0
+    if not 0 <= value < 1:
+        raise ValueError("expected a fraction of at least 0 and below 1, such as 0.5")
+    return value
+
+
+FLAGS = (
+    Flag("NAME", "the name of a trained model or of published weights", flags.name_value, metavar="NAME",
+         required=True),
+    Flag("FILE", "a .safetensors file, which is written atomically", flags.path, metavar="FILE", required=True),
+    SERVERS,
+    Flag("--dtype", "round floats to bf16 or fp16, or quantize matrices to int8 (default: keep their types)",
+         flags.choice("bf16", "fp16", "int8"), metavar="DTYPE"),
+    Flag("--prune", "set this fraction of all matrix elements, those of smallest magnitude, to zero", _fraction, 0.0,
+         "FRACTION"),
+    Flag("--keep", "leave the tensors that match these patterns unchanged, such as '*embed*,head.*'", flags.text_value,
+         metavar="PATTERN,..."),
+    Flag("--version", "the step or published version; a future one is awaited (default: the newest)",
+         flags.integer(0, 2**62 - 1), metavar="VERSION"),
+    TIMEOUT,
+    JSON,
+)  # fmt: skip
+
+
+def _export(values: flags.Values) -> int:
+    from paramserver.wire.spec import Mode
+    from paramserver.worker.publish.compression import Compression
+    from paramserver.worker.publish.export import check_target, export
+    from paramserver.worker.publish.subscriber import Subscriber
+
+    name = values["NAME"]
+    keep = [one.strip() for one in values["keep"].split(",")] if values["keep"] else []
+    how = Compression(values["dtype"], values["prune"], keep)
+    with told():
+        path = check_target(values["FILE"])
+    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
+        model = client.fragments(name)[0]  # a subscriber would wait for a name that does not exist
+        if not (model.published if model.spec.mode is Mode.PUBLISHED else model.open):
+            raise CommandError(f"{escape(name)} has no weights yet", "nothing was written", code=codes.REFUSED)
+        weights = Subscriber(client, name).pull(version=values["version"], timeout=values["timeout"])
+        tensors = export(weights, path, how)
+    original, size = len(weights.safetensors), path.stat().st_size
+    if values["json"]:
+        about = {"name": name, "version": weights.version, "path": str(path), "original_bytes": original, "size": size}
+        print(json.dumps(about | {"tensors": list(map(asdict, tensors))}))
+        return codes.OK
+    rows = [
+        (escape(one.name), str(one.shape), one.dtype, str(one.pruned), str(one.original_bytes), str(one.stored_bytes),
+         f"{one.largest_error:.3g}")
+        for one in tensors
+    ]  # fmt: skip
+    print("\n".join(listing(("tensor", "shape", "type", "pruned", "bytes before", "after", "largest error"), rows)))
+    print(
+        f"exported version {weights.version} of {escape(name)} to {escape(str(path))}: {size} bytes, "
+        f"{size / original:.3f} of the uncompressed {original}"
+    )
+    return codes.OK
+
+
+EXPORT = Verb(
+    "Write the weights of one step or published version as safetensors, optionally rounded, quantized or pruned.",
+    f"examples:\n  paramserver model export digits digits.safetensors --dtype int8 {SOME}\n"
+    f"  paramserver model export policy small.safetensors --dtype bf16 --prune 0.5 {SOME}\n",
+    FLAGS,
+    "model export",
+    _export,
+)

@@ -1,0 +1,43 @@
+"""What the service needs from a source of weights, and the source for weights that never change."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from paramserver.serving.replica import Replicas
+from paramserver.worker.publish.weights import Weights
+
+
+class Source(Protocol):
+    """Passes versions to `Replicas`. `Follower` documents the properties."""
+
+    def start(self) -> None: ...
+
+    def end(self) -> None: ...
+
+    @property
+    def staleness_s(self) -> float: ...
+
+    @property
+    def problem(self) -> str: ...
+
+    @property
+    def lag(self) -> float: ...
+
+
+class Fixed:
+    """The weights of an export file, which are never stale."""
+
+    staleness_s = 0.0
+    problem = ""
+    lag = 0.0
+
+    def __init__(self, weights: Weights, replicas: Replicas) -> None:
+        self._weights = weights
+        self._replicas = replicas
+
+    def start(self) -> None:
+        self._replicas.take(self._weights)
+
+    def end(self) -> None:
+        pass

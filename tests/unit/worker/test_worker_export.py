@@ -1,0 +1,153 @@
+"""Export files: what compression changes, what it reports, and what reading rejects."""
+
+import contextlib
+from pathlib import Path
+
+import ml_dtypes
+import numpy as np
+import pytest
+import safetensors.numpy
+
+import paramserver
+from paramserver.errors import CheckpointError, InvalidArgument, NonFinite
+from paramserver.worker.publish import checkpoints
+from paramserver.worker.publish.compression import Compression
+from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.export import check_target, export
+
+FIXTURE = Path(__file__).parents[2] / "compat" / "export-1.safetensors"
+SMALL = {
+    "w": (np.arange(32, dtype=np.float32).reshape(2, 16) - 15.75) / 8,
+    "b": np.array([0.1, -0.2], np.float32),
+    "count": np.array(7),
+}
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "model.safetensors"
+
+
+def exported(arrays, path, *how):
+    weights = paramserver.Weights(Contents(packed(arrays, None, paramserver.NonFinite.ALLOW).raw), 12, 3, "")
+    return {one.name: one for one in export(weights, path, Compression(*how))}
+
+
+def normal(*shape):
+    return np.random.default_rng(shape).normal(size=shape).astype(np.float32)
+
+
+@pytest.mark.parametrize("prune", [0, 0.05, 0.5, 0.99])
+@pytest.mark.parametrize("dtype", [None, "bf16", "fp16", "int8"])
+def test_the_reported_error_is_that_of_the_loaded_weights(path, dtype, prune):
+    arrays = {
+        "conv": normal(3, 3, 5, 7),
+        "bias": normal(7),
+        "bf16": normal(9, 11).astype(ml_dtypes.bfloat16),
+        "fp16": normal(11, 9).astype(np.float16),
+        "fp64": normal(6, 13).astype(np.float64),
+        "zeros": np.zeros((4, 4), np.float32),
+        "subnormal": normal(4, 9) * np.float32(1e-43),
+        "scalar": np.array(0.3, np.float32),
+        "empty": np.zeros((0, 3), np.float32),
+        "ids": np.arange(6).reshape(2, 3),
+    }
+    reports, loaded = exported(arrays, path, dtype, prune), paramserver.load_weights(path)
+    assert (loaded.version, loaded.epoch, set(loaded)) == (12, 3, set(arrays))
+    for name, array in arrays.items():
+        assert loaded[name].shape == array.shape
+        error = np.abs(loaded[name].astype(np.float64) - array.astype(np.float64)).max(initial=0)
+        assert reports[name].largest_error == pytest.approx(error, rel=1e-3, abs=0)
+        if not prune:
+            relative = {None: 0, "bf16": 2**-8, "fp16": 2**-11, "int8": 0.501 / 127}[dtype]
+            assert error <= relative * np.abs(array.astype(np.float64)).max(initial=0) + 1e-42
+    assert np.array_equal(loaded["ids"], arrays["ids"])
+    assert np.count_nonzero(loaded["bias"]) == 7
+    assert np.count_nonzero(loaded["conv"] == 0) >= reports["conv"].pruned
+    assert sum(one.pruned for one in reports.values()) == int(prune * (315 + 99 + 99 + 78 + 16 + 36))
+
+
+def test_pruning_removes_exactly_the_smallest_elements_even_with_ties(path):
+    exported({"v": np.array([[3.0, -1, 1, 1]]), "w": np.array([[-4, 1, 0.5, 2]])}, path, None, 0.5)
+    assert [one.tolist() for one in paramserver.load_weights(path).values()] == [[[3, 0, 0, 0]], [[-4, 1, 0, 2]]]
+
+
+@pytest.mark.parametrize(("dtype", "share"), [(None, 0.54), ("bf16", 0.29), ("int8", 0.17)])
+def test_a_pruned_file_is_smaller(path, dtype, share):
+    exported({"w": normal(256, 256)}, path, dtype, 0.5)
+    assert path.stat().st_size < share * 256 * 256 * 4
+
+
+@pytest.mark.parametrize("transposed", [False, True])
+def test_each_channel_gets_its_own_scale_in_either_layout(path, transposed):
+    matrix = normal(8, 64) * np.logspace(-4, 0, 8, dtype=np.float32)[:, None]
+    exported({"w": matrix.T if transposed else matrix}, path, "int8")
+    stored = safetensors.numpy.load_file(path)
+    restored = stored["w:values"] * stored["w:scale"]
+    assert np.array_equal(restored, paramserver.load_weights(path)["w"])
+    errors = np.abs((restored.T if transposed else restored) - matrix).max(axis=1)
+    assert (errors <= np.abs(matrix).max(axis=1) / 253).all()
+
+
+def test_a_rounded_export_is_a_plain_safetensors_file(path):
+    exported(SMALL, path, "fp16")
+    stored = safetensors.numpy.load_file(path)
+    assert set(stored) == set(SMALL)
+    assert stored["b"].tobytes() == SMALL["b"].astype(np.float16).tobytes()
+
+
+def test_kept_tensors_are_unchanged_and_may_be_infinite(path):
+    arrays = {"attention.mask": np.triu(np.full((4, 4), -np.inf, np.float32)), "w": normal(4, 4)}
+    exported(arrays, path, "int8", 0.5, ["*.mask"])
+    assert np.array_equal(paramserver.load_weights(path)["attention.mask"], arrays["attention.mask"])
+
+
+@pytest.mark.parametrize(
+    ("arrays", "how", "error", "cause"),
+    [
+        ({"w": np.array([[1, np.nan]], np.float32)}, (), NonFinite, "'w' element 1 is NaN"),
+        ({"w": np.array([[1, np.inf]], np.float32)}, ("int8",), NonFinite, "'w' element 1 is infinite"),
+        ({"w": np.array([1e5], np.float32)}, ("fp16",), NonFinite, "'w' element 0 is too large for fp16"),
+        ({"w": np.array([[1e300, 1]])}, ("int8",), NonFinite, "too large"),
+        ({"w": normal(2, 2), "w:scale": normal(2)}, ("int8",), InvalidArgument, "is named 'w:scale'"),
+        ({"w": normal(2, 2), "w:mask": normal(2)}, ("int8",), InvalidArgument, "is named 'w:mask'"),
+        (SMALL, ("int8", 0, ["v*"]), InvalidArgument, "matches no tensor"),
+    ],
+)
+def test_rejected_weights_leave_the_old_file(path, arrays, how, error, cause):
+    path.write_bytes(b"old")
+    with pytest.raises(error, match=cause):
+        exported(arrays, path, *how)
+    assert [(one, one.read_bytes()) for one in path.parent.iterdir()] == [(path, b"old")]
+
+
+def test_no_flipped_bit_or_truncation_changes_the_weights_unnoticed(path):
+    intact, expected = FIXTURE.read_bytes(), paramserver.load_weights(FIXTURE)
+    for at in range(len(intact)):
+        path.write_bytes(intact[:at])
+        with pytest.raises(CheckpointError, match=r"model\.safetensors"):
+            paramserver.load_weights(path)
+        path.write_bytes(intact[:at] + bytes([intact[at] ^ 1 << at % 8]) + intact[at + 1 :])
+        with contextlib.suppress(CheckpointError):
+            loaded = paramserver.load_weights(path)
+            assert (loaded.version, loaded.safetensors) == (expected.version, expected.safetensors)
+
+
+def test_other_files_are_rejected_by_name(path):
+    with pytest.raises(InvalidArgument, match="does not exist"):
+        paramserver.load_weights(path)
+    safetensors.numpy.save_file(SMALL, path)
+    with pytest.raises(CheckpointError, match="not an export"):
+        paramserver.load_weights(path)
+    path.write_bytes(FIXTURE.read_bytes().replace(b'format\\":1', b'format\\":2'))
+    with pytest.raises(CheckpointError, match="format 2 is unknown"):
+        paramserver.load_weights(path)
+    with pytest.raises(InvalidArgument, match=r"does not end in \.safetensors"):
+        check_target(path.with_suffix(".npz"))
+
+
+def test_format_1_opens_and_is_published_decompressed():
+    for loaded in (paramserver.load_weights(FIXTURE), checkpoints.read(FIXTURE)):
+        assert set(loaded) == set(SMALL)
+        np.testing.assert_allclose(loaded["w"], np.where(np.abs(SMALL["w"]) > 1, SMALL["w"], 0), atol=0.008)
+        assert (loaded["b"].tolist(), loaded["count"]) == (SMALL["b"].tolist(), 7)

@@ -1,0 +1,204 @@
+"""The contents of an export file: weights that are rounded, quantized or pruned (docs/formats.md).
+
+A compressed tensor is stored under names with suffixes, so that a program that does not know the format cannot mistake
+its integers for weights. Invariants: the reported error is measured on what `decompress` returns; a file whose digest
+does not match is rejected. Must not know: files, clusters.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from paramserver.wire.checksum import digest
+from paramserver.wire.layout import FLOAT
+from paramserver.wire.spec import NonFinite
+from paramserver.worker import errors
+from paramserver.worker.device.arrays import widened
+from paramserver.worker.errors import InvalidArgument, ProtocolError
+from paramserver.worker.publish.contents import BF16, FLOATS, VALUES8, Array, Contents, checked, written
+from paramserver.worker.publish.weights import Weights
+
+KEY = "paramserver export"
+"""The entry of the safetensors metadata that describes the export."""
+VERSION = 1
+VALUES, SCALE, MASK = ":values", ":scale", ":mask"
+INT8_MAX = 127
+
+Stored: TypeAlias = dict[str, tuple[str, Array]]
+"""Name -> safetensors type and array, as `written` takes them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Compression:
+    """`dtype`: bf16, fp16, int8, or None to keep the types. `prune`: the fraction of matrix elements to set to zero.
+    `keep`: patterns of tensors to leave unchanged."""
+
+    dtype: str | None = None
+    prune: float = 0.0
+    keep: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class TensorReport:
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+    pruned: int
+    original_bytes: int
+    stored_bytes: int
+    largest_error: float
+
+
+def compress(weights: Weights, how: Compression) -> tuple[memoryview, list[TensorReport]]:
+    """Return the bytes of the export file, and what happened to each tensor. Raises InvalidArgument, NonFinite."""
+    source = weights._contents
+    for pattern in how.keep:
+        if not any(fnmatchcase(name, pattern) for name in source):
+            raise InvalidArgument(f"--keep {pattern!r} matches no tensor", "quote the pattern, as in --keep '*embed*'")
+    chosen = dict.fromkeys(name for name in source if _is_compressed(source, name, how))
+    zeroed = _smallest(source, [name for name in chosen if len(source.tensors[name][1]) > 1], how.prune)
+    stored: Stored = {}
+    shapes, reports = {}, []
+    for name, (kind, shape, raw) in source.tensors.items():
+        stored[name] = (kind, source.bits(name)[0])
+        reports.append(TensorReport(name, shape, kind, 0, raw.size, raw.size, 0.0))
+        if name not in chosen:
+            continue
+        values = source[name]
+        pieces = _pieces(name, stored.pop(name)[0], values, zeroed.get(name), how.dtype)
+        if name not in pieces:
+            shapes[name] = shape
+            if clash := next((name + one for one in (VALUES, SCALE, MASK) if name + one in source), None):
+                cause = f"{name!r} cannot be compressed, because another tensor is named {clash!r}"
+                raise InvalidArgument(cause, "exclude it with --keep")
+        stored |= pieces
+        kind, restored = _restored(name, shape, pieces)
+        reports[-1] = replace(
+            reports[-1],
+            dtype=next(iter(pieces.values()))[0],
+            pruned=int(np.count_nonzero(zeroed.get(name, 0))),
+            stored_bytes=sum(array.nbytes for _, array in pieces.values()),
+            largest_error=float(np.abs((widened(restored) if kind == BF16 else restored) - values).max()),
+        )
+    about = {"format": VERSION, "version": weights.version, "epoch": weights.epoch, "shapes": shapes}
+    text = json.dumps(about | {"digest": _digest(about, stored)}, separators=(",", ":"))
+    return written(stored, metadata={"format": "pt", KEY: text}).raw.data, reports
+
+
+def decompress(file: Contents) -> Weights:
+    """Return the weights of an export file, with quantized tensors as float32. Raises ProtocolError."""
+    stored = {name: (kind, file.bits(name)[0]) for name, (kind, _, _) in file.tensors.items()}
+    try:
+        about = json.loads(file.metadata[KEY])
+        if about["format"] != VERSION:
+            raise ProtocolError(f"export format {about['format']!r} is unknown", "upgrade paramserver to read it")
+        expected = about.pop("digest")
+        if expected != _digest(about, stored):
+            raise ProtocolError("the contents do not match their digest")
+        for name, shape in about["shapes"].items():
+            pieces = {one: stored.pop(one) for one in (name + VALUES, name + SCALE, name + MASK) if one in stored}
+            stored[name] = _restored(name, tuple(shape), pieces)
+        contents = Contents(written(stored).raw) if about["shapes"] else file
+        return Weights(contents, about["version"], about["epoch"], expected, tuple(contents))
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise ProtocolError(f"invalid export description: {error!r}"[:300]) from None
+
+
+def _is_compressed(source: Contents, name: str, how: Compression) -> bool:
+    """Raises NonFinite. Infinities are legitimate in attention masks, but cannot be compressed."""
+    kind, _, raw = source.tensors[name]
+    if kind not in FLOATS and kind not in VALUES8:
+        return False
+    values = source[name]
+    _reject(name, np.isnan(values), "is NaN", "the model has diverged: export an earlier version")
+    if (
+        kind in VALUES8
+        or not raw.size
+        or not (how.dtype or how.prune)
+        or any(fnmatchcase(name, one) for one in how.keep)
+    ):
+        return False
+    _reject(name, np.isinf(values), "is infinite", "if that is intended, exclude the tensor with --keep")
+    return True
+
+
+def _reject(name: str, bad: Array, problem: str, hint: str) -> None:
+    if bad.any():
+        cause = f"tensor {name!r} element {int(np.argmax(bad))} {problem}"
+        raise errors.NonFinite(cause, f"nothing was written; {hint}", tensor=name)
+
+
+def _pieces(name: str, kind: str, values: Array, zeroed: Array | None, dtype: str | None) -> Stored:
+    """The arrays that store one tensor, its values first. Biases and other vectors are small and sensitive, so they
+    are neither quantized nor pruned."""
+    if zeroed is not None:
+        values = values.copy()
+        values.reshape(-1)[zeroed] = 0
+    extra: Stored = {}
+    if dtype == "int8" and values.ndim > 1:
+        array, scale = _quantized(name, values)
+        kind, extra = "I8", {name + SCALE: ("F32", scale)}
+    else:
+        dtype = dtype if dtype in ("bf16", "fp16") else "bf16" if kind == BF16 else None
+        kind, array = checked({name: values}, dtype, NonFinite.ALLOW)[name]
+        overflow = np.isinf(widened(array) if kind == BF16 else array)
+        _reject(name, overflow, f"is too large for {dtype}", "choose another --dtype, or use --keep")
+    if zeroed is not None:
+        mask = np.packbits(present := array.reshape(-1) != 0)
+        if mask.nbytes < (array.size - np.count_nonzero(present)) * array.itemsize:
+            array, extra = array.reshape(-1)[present], extra | {name + MASK: ("U8", mask)}
+    return {name + VALUES if extra else name: (kind, array)} | extra
+
+
+def _smallest(source: Contents, names: Sequence[str], fraction: float) -> dict[str, Array]:
+    """Flat masks of the smallest elements of these tensors together. A threshold per tensor would cost far more
+    accuracy, mostly in the small first layer. Ties go to the earlier elements, so that exports are reproducible."""
+    ends = np.cumsum([0, *(math.prod(source.tensors[name][1]) for name in names)])
+    if not (count := int(fraction * ends[-1])):
+        return {}
+    sizes = np.concatenate([np.abs(source[name]).reshape(-1) for name in names])
+    threshold = np.partition(sizes, count - 1)[count - 1]
+    chosen = sizes < threshold
+    chosen[np.flatnonzero(sizes == threshold)[: count - np.count_nonzero(chosen)]] = True
+    return dict(zip(names, np.split(chosen, ends[1:-1]), strict=True))
+
+
+def _quantized(name: str, values: Array) -> tuple[Array, Array]:
+    """Symmetric quantization with one scale per channel, shaped so that `integers * scale` broadcasts.
+
+    PyTorch has output channels on the first axis, and JAX and Keras on the last. The axis with the smaller error for
+    its size wins: the squared error follows the squared scales, and each extra bit per element would divide it by 4."""
+    sizes, axes = np.abs(values), tuple(range(values.ndim))
+    choices = [sizes.max(axis=others, keepdims=True).astype(np.float64) for others in (axes[1:], axes[:-1])]
+    with np.errstate(over="ignore"):
+        largest = min(choices, key=lambda one: float(np.mean(one**2)) * 4 ** (32 * one.size / values.size))
+        scale = (largest / INT8_MAX).astype(FLOAT)
+        _reject(name, np.isinf(scale * FLOAT.type(INT8_MAX)), "of the scales is too large", "use --keep")
+    steps = np.rint(values / np.where(scale > 0, scale, FLOAT.type(1)))
+    return np.clip(steps, -INT8_MAX, INT8_MAX).astype(np.int8), scale
+
+
+def _restored(name: str, shape: tuple[int, ...], pieces: Stored) -> tuple[str, Array]:
+    if name in pieces:
+        return pieces[name]
+    kind, array = pieces[name + VALUES]
+    if name + MASK in pieces:
+        present = np.unpackbits(pieces[name + MASK][1])[: math.prod(shape)].view(bool)
+        array, values = np.zeros(present.size, array.dtype), array
+        array[present] = values
+    array = array.reshape(shape)
+    return ("F32", array * pieces[name + SCALE][1].astype(FLOAT)) if name + SCALE in pieces else (kind, array)
+
+
+def _digest(about: Mapping[str, Any], stored: Stored) -> str:
+    names = sorted(stored)
+    layout = [[name, stored[name][0], stored[name][1].shape] for name in names]
+    arrays = (np.ascontiguousarray(stored[name][1]).reshape(-1).view(np.uint8).data for name in names)
+    return digest([json.dumps([about, layout], sort_keys=True).encode(), *arrays]).hex()

@@ -1,0 +1,59 @@
+"""Writes and reads export files. Must not know: clusters, how tensors are compressed."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import numpy as np
+
+from paramserver.worker.checkpoint.files import SAFETENSORS, check_path, replacing
+from paramserver.worker.errors import CheckpointError, InvalidArgument
+from paramserver.worker.publish.checkpoints import reading
+from paramserver.worker.publish.compression import KEY, Compression, TensorReport, compress, decompress
+from paramserver.worker.publish.contents import Contents
+from paramserver.worker.publish.weights import Weights
+
+
+def check_target(path: str | os.PathLike[str]) -> Path:
+    """Check the path of a new export before any work is done for it. Raises InvalidArgument."""
+    if Path(path).suffix.lower() != SAFETENSORS and not Path(path).is_dir():
+        raise InvalidArgument(f"{str(path)!r} does not end in {SAFETENSORS}", "exports are safetensors files")
+    return check_path(path, reading=False, library=False)
+
+
+def export(weights: Weights, path: Path, how: Compression) -> list[TensorReport]:
+    """Write the file atomically. Raises InvalidArgument, NonFinite, CheckpointError."""
+    data, reports = compress(weights, how)
+    try:
+        with replacing(path) as temporary:
+            temporary.write_bytes(data)
+    except OSError as error:
+        cause = f"{str(path)!r} could not be written: {error.strerror or error}"
+        raise CheckpointError(cause, "nothing was changed") from None
+    return reports
+
+
+def load_weights(path: str | os.PathLike[str]) -> Weights:
+    """Read and verify a file that `paramserver model export` wrote. No servers are needed.
+
+    Args:
+        path: The export file.
+
+    Returns:
+        The tensors under their original names and shapes. Quantized tensors are float32, and pruned elements are zero.
+        `version` is the exported step or version, and `torch()` returns a state dict.
+
+    Raises:
+        InvalidArgument: The file does not exist.
+        CheckpointError: The file is corrupted, unreadable, or not an export.
+    """
+    found = Path(os.path.expanduser(path))
+    with reading(found):
+        file = Contents(np.fromfile(found, np.uint8))
+        if KEY not in file.metadata:
+            raise CheckpointError(
+                f"{str(found)!r} is not an export, or its header is corrupted",
+                "write it with `paramserver model export`; `paramserver weights publish` reads other files",
+            )
+        return decompress(file)
