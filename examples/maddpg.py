@@ -1,0 +1,134 @@
+"""Multi-agent DDPG (Lowe et al., 2017): two agents learn to cover two landmarks, without being told who takes which.
+
+    paramserver launch -n 2 --local-servers maddpg -- python maddpg.py
+
+Each agent has an actor, and a critic that also sees the other agent's action. Each process has its own environments and
+replay buffer, and pushes gradients asynchronously. The target networks are a second model, which the servers move
+toward the first. Writes the returns to maddpg.png. Needs matplotlib.
+"""
+
+import argparse
+import os
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import pairwise
+
+import numpy as np
+from matplotlib.figure import Figure
+
+import paramserver
+
+Arrays = Mapping[str, np.ndarray]
+AGENTS, STATE, HORIZON, SPEED = 2, 8, 20, 0.15  # the state is the positions of both agents and both landmarks
+HIDDEN, BATCH, DISCOUNT, NOISE, TARGET_EVERY, TARGET_RATE, EPISODES_KEPT = 64, 128, 0.8, 0.3, 10, 0.2, 2000
+SIZES = {"actor": (STATE, HIDDEN, HIDDEN, 2), "critic": (STATE + 2 * AGENTS, HIDDEN, HIDDEN, 1)}
+
+
+def initial(seed: int) -> dict[str, np.ndarray]:
+    random, weights = np.random.default_rng(seed), {}
+    for net, sizes in ((f"{kind}{agent}", SIZES[kind]) for kind in SIZES for agent in range(AGENTS)):
+        for layer, shape in enumerate(pairwise(sizes)):
+            weights[f"{net}.w{layer}"] = random.normal(0, shape[0] ** -0.5, shape).astype(np.float32)
+            weights[f"{net}.b{layer}"] = np.zeros(shape[1], np.float32)
+    return weights
+
+
+def forward(weights: Arrays, net: str, x: np.ndarray) -> list[np.ndarray]:
+    """Return the input and the output of each layer."""
+    layers = [x]
+    for layer in range(3):
+        x = x @ weights[f"{net}.w{layer}"] + weights[f"{net}.b{layer}"]
+        layers.append(x := np.maximum(x, 0) if layer < 2 else x)
+    return layers
+
+
+def backward(weights: Arrays, net: str, layers: list[np.ndarray], error: np.ndarray) -> tuple[dict, np.ndarray]:
+    """Return the gradients of the network's tensors, and that of its input."""
+    gradients: dict[str, np.ndarray] = {}
+    for layer in (2, 1, 0):
+        gradients |= {f"{net}.w{layer}": layers[layer].T @ error, f"{net}.b{layer}": error.sum(axis=0)}
+        error = error @ weights[f"{net}.w{layer}"].T * (layers[layer] > 0 if layer else 1)
+    return gradients, error
+
+
+def act(weights: Arrays, states: np.ndarray) -> np.ndarray:
+    return np.hstack([np.tanh(forward(weights, f"actor{agent}", states)[-1]) for agent in range(AGENTS)])
+
+
+def play(policy: Callable[[np.ndarray], np.ndarray], random: np.random.Generator, episodes: int) -> np.ndarray:
+    """Return [episode, time, state + actions + next state + reward]. A landmark costs its nearest agent's distance."""
+    states, steps = random.uniform(-1, 1, (episodes, STATE)), []
+    for _ in range(HORIZON):
+        actions = np.clip(policy(states), -1, 1)
+        after = np.hstack([np.clip(states[:, :4] + SPEED * actions, -1, 1), states[:, 4:]])
+        distances = np.linalg.norm(after[:, :4].reshape(-1, 2, 1, 2) - after[:, 4:].reshape(-1, 1, 2, 2), axis=3)
+        steps.append(np.hstack([states, actions, after, -distances.min(axis=1).sum(axis=1, keepdims=True)]))
+        states = after
+    return np.stack(steps, axis=1).astype(np.float32)
+
+
+def score(policy: Callable[[np.ndarray], np.ndarray]) -> float:
+    return float(play(policy, np.random.default_rng(0), 200)[..., -1].sum(axis=1).mean())
+
+
+def gradients_of(weights: Arrays, targets: Arrays, batch: np.ndarray) -> dict[str, np.ndarray]:
+    states, actions, after, rewards = np.split(batch, [STATE, STATE + 4, 2 * STATE + 4], axis=1)
+    future = np.hstack([after, act(targets, after)])
+    gradients: dict[str, np.ndarray] = {}
+    for agent in range(AGENTS):
+        actor, critic, own = f"actor{agent}", f"critic{agent}", slice(STATE + 2 * agent, STATE + 2 * agent + 2)
+        # The critic regresses on the reward plus the target networks' value of the next state.
+        inputs = np.hstack([states, actions])
+        layers = forward(weights, critic, inputs)
+        wanted = rewards + DISCOUNT * forward(targets, critic, future)[-1]
+        gradients |= backward(weights, critic, layers, (layers[-1] - wanted) / BATCH)[0]
+        # The actor climbs its critic, with the other agent's action as it was played.
+        layers = forward(weights, actor, states)
+        inputs[:, own] = np.tanh(layers[-1])
+        slope = backward(weights, critic, forward(weights, critic, inputs), np.full_like(rewards, -1))[1][:, own]
+        error = slope * (1 - inputs[:, own] ** 2) + 0.002 * layers[-1]  # the penalty keeps tanh from saturating
+        gradients |= backward(weights, actor, layers, error / BATCH)[0]
+    return gradients
+
+
+def main(steps: int, seed: int) -> None:
+    me = int(os.environ.get("RANK", "0"))
+    with paramserver.connect(timeout=300) as client:
+        start = initial(seed)
+        shared = {"mode": paramserver.asp(), "rank": me, "initial": start}
+        model = client.model(f"maddpg-{seed}", start, optimizer=paramserver.adam(2e-3), **shared)
+        # SGD on the gradient (target - weights) is Polyak averaging.
+        target = client.model(f"maddpg-{seed}-target", start, optimizer=paramserver.sgd(TARGET_RATE), **shared)
+        weights, targets, random = model.pull(), target.pull(), np.random.default_rng([seed, me, model.step])
+
+        def explore(states: np.ndarray) -> np.ndarray:
+            return act(weights, states) + random.normal(0, NOISE, (len(states), 4))
+
+        replay, curve = play(explore, random, 100), {}
+        for step in model.steps(steps):
+            if step % TARGET_EVERY == 0:
+                targets = target.push_pull({name: targets[name] - weights[name] for name in start}).result()
+                replay = np.concatenate([replay, play(explore, random, 20)])[-EPISODES_KEPT:]
+            if me == 0 and step % 100 == 0:
+                curve[step] = score(partial(act, weights))
+                print(f"step {step}/{steps}: return {curve[step]:.1f}", flush=True)
+            batch = replay[random.integers(len(replay), size=BATCH), random.integers(HORIZON, size=BATCH)]
+            weights = model.push_pull(gradients_of(weights, targets, batch)).result()
+
+    if me == 0:
+        curve[steps] = score(partial(act, weights))
+        baseline = score(lambda states: random.uniform(-1, 1, (len(states), 4)))
+        axes = (figure := Figure(layout="constrained")).subplots()
+        axes.plot(list(curve), list(curve.values()), marker="o", label="MADDPG")
+        axes.axhline(baseline, color="gray", linestyle="--", label="random policy")
+        axes.set(xlabel="pushes per worker", ylabel="mean return of 200 episodes")
+        axes.legend()
+        figure.savefig("maddpg.png")
+        print(f"result: return {curve[steps]:.1f}, random policy {baseline:.1f}; see maddpg.png")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--steps", type=int, default=1000, help="pushes per worker")
+    parser.add_argument("--seed", type=int, default=1)
+    main(**vars(parser.parse_args()))
