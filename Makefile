@@ -12,6 +12,7 @@ NVRTC_STAMP := .venv-nvrtc/.installed
 GPU_STAMP := .venv-gpu/.installed
 TORCH_STAMP := .venv-torch/.installed
 LLM_STAMP := .venv-llm/.installed
+FLOWER_STAMP := .venv-flower/.installed
 DOCS_STAMP := .venv-docs/.installed
 ARGS ?=
 # Tests, demo and benchmarks start hundreds of processes of the same sources: where the environment forbids bytecode,
@@ -103,6 +104,13 @@ $(LLM_STAMP): tools/llm-requirements.txt
 .PHONY: test-llm
 test-llm: $(LLM_STAMP) ## Published weights in Hugging Face's Transformers and in vLLM (in .venv-llm; two minutes)
 	@tools/test_llm.sh $(ARGS)
+
+$(FLOWER_STAMP): tools/flower-requirements.txt | kernels
+	@tools/venv.sh $(PYTHON) .venv-flower tools/flower-requirements.txt -r tools/flower-requirements.txt -e .
+
+.PHONY: test-flower
+test-flower: $(FLOWER_STAMP) ## Durable with Flower's strategies and real Flower processes (in .venv-flower; three minutes)
+	@OMP_NUM_THREADS=1 .venv-flower/bin/python -m pytest tests/adapters/flower $(ARGS)
 
 .PHONY: test-deploy
 test-deploy: $(STAMP) ## The Helm chart, the alerts and the Slurm script, with the real helm, promtool and Slurm

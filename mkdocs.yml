@@ -92,6 +92,7 @@ nav:
           - guide/lightning.md
           - guide/keras.md
           - guide/jax.md
+          - guide/flower.md
           - guide/cupy.md
           - guide/client.md
           - guide/libraries.md
@@ -104,11 +105,13 @@ nav:
           - guide/diloco.md
           - guide/tables.md
           - guide/locks.md
+          - guide/federated.md
           - models.md
       - Inference:
           - guide/publish.md
           - guide/inference-engines.md
           - guide/serving.md
+          - guide/export.md
   - Operations:
       - operate/start.md
       - operate/deploy.md

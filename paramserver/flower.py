@@ -1,0 +1,10 @@
+"""Flower: `Durable` makes a strategy survive the loss of its ServerApp. It needs the extra `flower`."""
+
+try:
+    from paramserver.worker.flower.durable import Durable as Durable
+except ModuleNotFoundError as error:
+    if error.name != "flwr":
+        raise
+    raise ImportError("paramserver.flower needs Flower: pip install 'paramserver[flower]'") from None
+
+__all__ = ["Durable"]

@@ -1,0 +1,63 @@
+"""A Flower app as its tutorials write one. The ServerApp reports its progress to a file, and can pause in a round."""
+
+import json
+import os
+import random
+import threading
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp, strategy
+
+client, server = ClientApp(), ServerApp()
+
+
+def initial():
+    return ArrayRecord({"w": Array(np.zeros(8, np.float32)), "b": Array(np.ones(1, np.float32))})
+
+
+def reply(message, partition):
+    rng = np.random.default_rng(partition)
+    x = rng.normal(partition / 4, size=(20 + 10 * partition, 8)).astype(np.float32)
+    w, b = message.content["arrays"].to_numpy_ndarrays()
+    error = x @ w + b - x @ np.arange(8, dtype=np.float32)
+    rate = message.content["config"].get("lr", 0.0)
+    arrays = ArrayRecord(
+        {"w": Array(w - rate * x.T @ error / len(x)), "b": Array(b - rate * error.mean(keepdims=True))}
+    )
+    metrics = MetricRecord({"train_loss": float((error**2).mean()), "num-examples": len(x)})
+    return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+
+
+@client.train()
+def train(message, context):
+    return reply(message, context.node_config["partition-id"])
+
+
+@server.main()
+def main(grid, context):
+    from paramserver.flower import Durable
+
+    config = context.run_config
+
+    def report(**event):
+        with open(config["report"], "a") as file:
+            print(json.dumps(event | {"pid": os.getpid()}), file=file)
+
+    def aggregated(contents, key):
+        """Called in each round after the clients have trained, and before the round is stored."""
+        rounds.append(len(rounds) + 1)
+        report(trained=sorted(one["metrics"][key] for one in contents))
+        if rounds[-1] == config["pause-in"]:
+            threading.Event().wait()
+        return MetricRecord({"clients": len(contents)})
+
+    rounds = []
+    random.seed(config["seed"])
+    options = {"fraction_train": 0.67, "fraction_evaluate": 0.0, "min_available_nodes": 3}
+    durable = Durable(
+        getattr(strategy, config["strategy"])(train_metrics_aggr_fn=aggregated, **options), config["name"]
+    )
+    result = durable.start(grid, initial(), config["rounds"], train_config=ConfigRecord({"lr": 0.05}))
+    report(final=[array.tobytes().hex() for array in result.arrays.to_numpy_ndarrays()])

@@ -1,0 +1,197 @@
+"""Durable with Flower's own strategies and a real server. The clients run in this process."""
+
+import collections
+import random
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord
+from flwr.server.strategy import FedAvg as LegacyFedAvg
+from flwr.serverapp import strategy as flwr
+from flwr.supercore.task_identity import TaskIdentity
+
+import paramserver
+from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite, RankTaken
+from paramserver.flower import Durable
+from paramserver.lab.cluster import Cluster
+from tests.adapters.flower.app import regression
+
+ROUNDS = 4
+FIXTURE = Path(__file__).parents[2] / "compat" / "flower-1.safetensors"
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with Cluster(1) as cluster:
+        yield cluster.endpoints
+
+
+@pytest.fixture
+def client(servers):
+    with paramserver.connect(servers) as connected:
+        yield connected
+
+
+@pytest.fixture(autouse=True)
+def identity(monkeypatch):
+    """Flower's runtime sets these before it creates messages."""
+    for name in ("_task_id", "_run_id", "_node_id"):
+        monkeypatch.setattr(TaskIdentity, name, 1)
+
+
+class Crash(Exception):
+    pass
+
+
+class Grid:
+    def __init__(self, crash_at=None):
+        self.exchanges, self.crash_at = 0, crash_at
+
+    def get_node_ids(self):
+        return range(1, 11)
+
+    def send_and_receive(self, messages, timeout):
+        self.exchanges += 1
+        if self.exchanges == self.crash_at:
+            raise Crash
+        return [regression.reply(one, one.metadata.dst_node_id) for one in sorted(messages, key=destination)]
+
+
+def destination(message):
+    return message.metadata.dst_node_id
+
+
+class Custom(flwr.FedAdagrad):
+    """Decays the rate in the configuration, as Flower's tutorial does, and keeps other kinds of state."""
+
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.directory = Path("outputs")
+        self.generator = np.random.default_rng(5)
+        self.history = collections.defaultdict(list)
+
+    def configure_train(self, server_round, arrays, config, grid):
+        self.history[server_round % 2].append(MetricRecord({"lr": config["lr"]}))
+        self.last = self.history[server_round % 2][0]
+        assert isinstance(self.last, MetricRecord)
+        config["lr"] = (config["lr"] + self.last["lr"]) * self.generator.uniform(0.3, 0.5)
+        return super().configure_train(server_round, arrays, config, grid)
+
+
+SAMPLED = {"fraction_train": 0.7, "fraction_evaluate": 0.3}
+STRATEGIES = {
+    **{
+        name: lambda name=name: getattr(flwr, name)(**SAMPLED)
+        for name in ("FedAvg", "FedAdam", "FedYogi", "FedAdagrad", "FedProx", "FedMedian", "FedTrimmedAvg", "Krum")
+    },
+    "FedAvgM": lambda: flwr.FedAvgM(server_momentum=0.9, **SAMPLED),
+    "QFedAvg": lambda: flwr.QFedAvg(0.05, **SAMPLED),
+    "adaptive": lambda: flwr.DifferentialPrivacyServerSideAdaptiveClipping(flwr.FedAdam(**SAMPLED), 0.1, 7),
+    "fixed": lambda: flwr.DifferentialPrivacyServerSideFixedClipping(flwr.FedAvg(**SAMPLED), 0.1, 1.0, 7),
+    "custom": lambda: Custom(**SAMPLED),
+}
+
+
+def start(strategy, grid=None, seed=0, arrays=None, rounds=ROUNDS, evaluate_fn=None):
+    def norm(number, arrays):
+        return MetricRecord({"norm": float(np.linalg.norm(arrays["w"].numpy()))})
+
+    random.seed(seed)
+    np.random.seed(seed)
+    arrays, config = arrays or regression.initial(), ConfigRecord({"lr": 0.05})
+    result = strategy.start(grid or Grid(), arrays, rounds, train_config=config, evaluate_fn=evaluate_fn or norm)
+    weights = [(key, array.dtype, array.numpy().tobytes()) for key, array in result.arrays.items()]
+    return weights, result.train_metrics_clientapp, result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
+
+
+@pytest.mark.parametrize("kind", STRATEGIES)
+def test_a_resumed_run_equals_flowers_own_without_faults(client, kind):
+    for seed, crash_at in enumerate((1, 2, 3, 6, 7)):
+        name = f"{kind}-{seed}"
+        with pytest.raises(Crash):
+            start(Durable(STRATEGIES[kind](), name, servers=client), Grid(crash_at), seed)
+        resumed = start(Durable(STRATEGIES[kind](), name, servers=client), grid := Grid(), seed)
+        assert resumed == start(STRATEGIES[kind](), seed=seed)
+        assert crash_at + grid.exchanges <= 2 * ROUNDS + 2
+
+
+def test_a_run_of_format_1_resumes(client):
+    with paramserver.Publisher(client, "stored") as publisher:
+        publisher.publish(paramserver.load_weights(FIXTURE), version=2)
+    resumed = start(Durable(flwr.FedAdam(), "stored", servers=client), grid := Grid())
+    assert grid.exchanges == 5
+    for (_, dtype, found), (_, _, expected) in zip(resumed[0], start(flwr.FedAdam())[0], strict=True):
+        np.testing.assert_allclose(np.frombuffer(found, dtype), np.frombuffer(expected, dtype), rtol=1e-4)
+
+
+def test_a_finished_run_can_be_extended_with_other_settings(servers, caplog):
+    start(Durable(flwr.FedAdam(), "extended", servers=servers), rounds=2)
+    changed = flwr.FedAdam(eta=0.5)
+    assert list(start(Durable(changed, "extended", servers=servers))[1]) == [1, 2, 3, 4]
+    assert changed.eta == 0.5
+    assert "strategy.eta differs" in caplog.text
+
+
+def test_another_strategy_or_other_arrays_are_rejected_and_change_nothing(client):
+    start(Durable(flwr.FedAdam(), "taken", servers=client))
+    before = client.describe("taken").published
+    wider = ArrayRecord({**regression.initial(), "w": Array(np.zeros(9, np.float32))})
+    for strategy, options, cause in (
+        (flwr.FedYogi(), {}, "started with FedAdam, not FedYogi"),
+        (flwr.FedAdam(), {"arrays": wider}, r"'w' was float32 \(8,\), and is now float32 \(9,\)"),
+        (flwr.FedAdam(), {"rounds": 2}, "has completed 4 rounds"),
+    ):
+        with pytest.raises(FailedPrecondition, match=cause):
+            start(Durable(strategy, "taken", servers=client), **options)
+    assert client.describe("taken").published == before
+    with paramserver.Publisher(client, "policy") as publisher:
+        publisher.publish({"w": np.ones(1)}, version=0)
+    with pytest.raises(FailedPrecondition, match="not a Flower run"):
+        start(Durable(flwr.FedAvg(), "policy", servers=client))
+
+
+def test_state_that_cannot_be_stored_is_named(client):
+    strategy = flwr.FedAvg()
+    strategy.guard = threading.Lock()
+    with pytest.raises(InvalidArgument, match=r"strategy\.guard is a lock(.|\n)*ignore=\['guard'\]"):
+        start(Durable(strategy, "locked", servers=client))
+    assert "locked" not in [one.name for one in client.models()]
+
+    def assign(number, arrays):
+        strategy.late = random.Random(1)
+
+    with pytest.raises(InvalidArgument, match=r"strategy\.late was assigned during the run"):
+        start(Durable(strategy, "locked", servers=client, ignore=["guard"]), evaluate_fn=assign)
+    assert [one.version for one in client.describe("locked").published] == [0]
+
+
+def test_strategies_that_would_not_be_stored_are_rejected(client):
+    class OwnLoop(flwr.FedAvg):
+        def start(self, *arguments):
+            pass
+
+    for strategy, cause in ((OwnLoop(), "overrides start"), (LegacyFedAvg(), "Message API")):
+        with pytest.raises(InvalidArgument, match=cause):
+            Durable(strategy, "rejected")
+    with pytest.raises(FailedPrecondition, match="outermost"):
+        start(flwr.DifferentialPrivacyServerSideFixedClipping(Durable(flwr.FedAvg(), "inner"), 0.1, 1.0, 10))
+
+
+def test_a_diverged_round_is_not_stored(client):
+    huge = ArrayRecord({**regression.initial(), "w": Array(np.full(8, 3e38, np.float32))})
+    with pytest.raises(NonFinite, match=r"'[wb]'"), np.errstate(all="ignore"):
+        start(Durable(flwr.FedAvg(), "diverged", servers=client), arrays=huge)
+    assert [one.version for one in client.describe("diverged").published] == [0]
+
+
+def test_a_second_server_app_cannot_write_while_the_first_runs(servers):
+    def intrude(number, arrays):
+        state = random.getstate()
+        with pytest.raises(RankTaken, match="is published by"):
+            start(Durable(flwr.FedAvg(**SAMPLED), "contested", servers=servers, wait=0))
+        random.setstate(state)
+
+    first = start(Durable(flwr.FedAvg(**SAMPLED), "contested", servers=servers), evaluate_fn=intrude)
+    assert first[0] == start(flwr.FedAvg(**SAMPLED))[0]

@@ -1,0 +1,229 @@
+"""Runs a Flower strategy, and publishes each round as one version (P1 whole-versions, P3 one-publisher).
+
+A round is stored right after its aggregation. So no client or `evaluate_fn` ever sees arrays that a restart could take
+back, which would release a second differentially private result for the same round.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from logging import INFO
+from typing import Any, NoReturn
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord
+from flwr.common import log
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Result, Strategy
+
+from paramserver.worker.client import Client, connect
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
+from paramserver.worker.flower.state import StrategyState, dumps, loads
+from paramserver.worker.publish.publisher import Publisher
+from paramserver.worker.publish.subscriber import Subscriber
+from paramserver.worker.spec import check_name
+
+STATE = "paramserver.flower"
+"""The tensor of a version that holds everything except the global arrays."""
+FORMAT = 1
+HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
+RETRY_S = 0.5
+
+
+class Durable(Strategy):
+    """Wraps a Flower strategy, so that a restarted ServerApp resumes after the last aggregated round.
+
+    Each round atomically stores the global arrays, the metrics, the strategy's attributes, the two configurations, and
+    the global random generators of Python and NumPy. Only one ServerApp at a time can write a run.
+
+    Example:
+        ```python
+        strategy = paramserver.flower.Durable(FedAdam(), name="run1")
+        result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=50)
+        ```
+
+    Args:
+        strategy: Any strategy of `flwr.serverapp.strategy`, or your own subclass, including any wrappers.
+        name: The run's name in the cluster. Starting with the same name resumes the run.
+        servers: The servers' addresses, or a connected client. None reads `PARAMSERVER_SERVERS`.
+        ignore: Names of attributes that hold no training state and cannot be stored, such as a log writer.
+        wait: Seconds to wait for the lease of a previous ServerApp to expire.
+
+    Raises:
+        InvalidArgument: `strategy` is not a strategy of the Message API, or overrides `start`.
+    """
+
+    def __init__(
+        self,
+        strategy: Strategy,
+        name: str,
+        *,
+        servers: str | Sequence[str] | Client | None = None,
+        ignore: Collection[str] = (),
+        wait: float = 30.0,
+    ) -> None:
+        check_name("name", name)
+        kind = type(strategy).__name__
+        if not isinstance(strategy, Strategy):
+            raise InvalidArgument(
+                f"a {kind} is not a strategy of Flower's Message API",
+                "use an instance from flwr.serverapp.strategy, not from flwr.server.strategy",
+            )
+        if type(strategy).start is not Strategy.start:
+            raise InvalidArgument(
+                f"{kind} overrides start(), which cannot be resumed in the middle",
+                "move its code into the configure and aggregate methods, or into evaluate_fn",
+            )
+        self.strategy = strategy
+        self.name = name
+        self._servers = servers
+        self._ignore = {ignore} if isinstance(ignore, str) else set(ignore)
+        self._wait_s = wait
+
+    def start(
+        self,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
+        num_rounds: int = 3,
+        timeout: float = 3600,
+        train_config: ConfigRecord | None = None,
+        evaluate_config: ConfigRecord | None = None,
+        evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None = None,
+    ) -> Result:
+        """Run or resume the rounds up to `num_rounds`. The arguments are those of Flower's `Strategy.start`.
+
+        A resumed run first repeats the evaluation of its last stored round.
+
+        Returns:
+            The final arrays, and the metrics of all rounds, including those before a restart.
+
+        Raises:
+            InvalidArgument: An attribute of the strategy or an array cannot be stored.
+            FailedPrecondition: The stored run has another strategy, other arrays or more rounds.
+            RankTaken: Another ServerApp is running under this name, or has taken over.
+            NonFinite: An aggregate contains NaN or infinity. The previous round stays stored.
+            Unavailable: No server responds.
+            DeadlineExceeded: A round could not be stored in time.
+        """
+        train = ConfigRecord() if train_config is None else train_config
+        evaluate = ConfigRecord() if evaluate_config is None else evaluate_config
+        strategy, result = self.strategy, Result(arrays=initial_arrays)
+        state = StrategyState(strategy, {"train_config": train, "evaluate_config": evaluate}, self._ignore)
+        about = {"format": FORMAT, "strategy": state.kind, "shapes": _shapes(initial_arrays)}
+        log(INFO, "Starting %s, stored as %r:", state.kind, self.name)
+        strategy.summary()
+        with self._connected() as client, self._publisher(client) as publisher:
+
+            def store(number: int) -> None:
+                histories = {one: getattr(result, one) for one in HISTORIES}
+                rest = about | {"order": list(result.arrays), "histories": histories, "state": state.capture()}
+                arrays = {key: _numpy(key, array) for key, array in result.arrays.items()}
+                publisher.publish(arrays | {STATE: np.frombuffer(dumps(rest, STATE), np.uint8)}, version=number)
+
+            if (first := self._resume(client, about, num_rounds, state, result)) is None:
+                store(first := 0)
+            for number in range(first, num_rounds + 1):
+                if number > first:
+                    log(INFO, "[ROUND %s/%s]", number, num_rounds)
+                    messages = strategy.configure_train(number, result.arrays, train, grid)
+                    arrays, metrics = strategy.aggregate_train(number, _exchange(grid, messages, timeout))
+                    result.arrays = result.arrays if arrays is None else arrays
+                    _record(result.train_metrics_clientapp, number, metrics, "Training")
+                    store(number)
+                if number:
+                    messages = strategy.configure_evaluate(number, result.arrays, evaluate, grid)
+                    metrics = strategy.aggregate_evaluate(number, _exchange(grid, messages, timeout))
+                    _record(result.evaluate_metrics_clientapp, number, metrics, "Federated evaluation")
+                if evaluate_fn is not None:
+                    metrics = evaluate_fn(number, result.arrays)
+                    _record(result.evaluate_metrics_serverapp, number, metrics, "Global evaluation")
+        return result
+
+    def _connected(self) -> contextlib.AbstractContextManager[Client]:
+        return contextlib.nullcontext(self._servers) if isinstance(self._servers, Client) else connect(self._servers)
+
+    @contextlib.contextmanager
+    def _publisher(self, client: Client) -> Iterator[Publisher]:
+        end, reported = time.monotonic() + self._wait_s, False
+        while True:
+            try:
+                publisher = Publisher(client, self.name)
+                break
+            except RankTaken as taken:
+                if time.monotonic() >= end:
+                    raise
+                if not reported:
+                    log(INFO, "Waiting up to %g s, because %s", self._wait_s, taken.cause)
+                reported = True
+                time.sleep(RETRY_S)
+        with publisher:
+            yield publisher
+
+    def _resume(
+        self, client: Client, about: dict[str, Any], num_rounds: int, state: StrategyState, result: Result
+    ) -> int | None:
+        """Restore `state` and `result`, and return the stored round. None if the run is new."""
+        if not (published := client.describe(self.name).published):
+            return None
+        weights = Subscriber(client, self.name).pull(version=published[-1].version)
+        stored = loads(weights[STATE].tobytes()) if STATE in weights else None
+        if problem := _mismatch(stored, about):
+            raise FailedPrecondition(f"cannot resume {self.name!r}: {problem}", "use another name for a new run")
+        if weights.version > num_rounds:
+            cause = f"{self.name!r} has completed {weights.version} rounds, and num_rounds is {num_rounds}"
+            raise FailedPrecondition(cause, "raise num_rounds, or use another name for a new run")
+        assert stored is not None
+        state.restore(stored["state"])
+        result.arrays = ArrayRecord({key: Array(weights[key]) for key in stored["order"]})
+        for one in HISTORIES:
+            setattr(result, one, stored["histories"][one])
+        log(INFO, "Resuming %r after round %s", self.name, weights.version)
+        return weights.version
+
+    def _wrapped(self, *arguments: Any, **keywords: Any) -> NoReturn:
+        raise FailedPrecondition(
+            "Durable stores rounds only in its own start()",
+            "make it the outermost strategy, as in Durable(Wrapper(FedAvg()), name=...)",
+        )
+
+    configure_train = aggregate_train = configure_evaluate = aggregate_evaluate = summary = _wrapped
+
+
+def _exchange(grid: Grid, messages: Iterable[Message], timeout: float) -> list[Message]:
+    """The replies in the order of their nodes, so that sums do not depend on the order of arrival."""
+    return sorted(grid.send_and_receive(messages=messages, timeout=timeout), key=lambda one: one.metadata.src_node_id)
+
+
+def _record(history: dict[int, MetricRecord], number: int, metrics: MetricRecord | None, what: str) -> None:
+    if metrics is not None:
+        log(INFO, "\t└──> %s: %s", what, metrics)
+        history[number] = metrics
+
+
+def _numpy(key: str, array: Array) -> Any:
+    if key == STATE:
+        raise InvalidArgument(f"the array name {STATE!r} is reserved", "rename the array")
+    try:
+        return array.numpy()
+    except TypeError:
+        cause = f"array {key!r} has the serialization type {array.stype!r}"
+        raise InvalidArgument(cause, "create it from a NumPy array or a PyTorch tensor") from None
+
+
+def _shapes(arrays: ArrayRecord) -> dict[str, str]:
+    return {key: f"{array.dtype} {tuple(array.shape)}" for key, array in arrays.items()}
+
+
+def _mismatch(stored: dict[str, Any] | None, given: dict[str, Any]) -> str:
+    if stored is None:
+        return "it holds published weights, not a Flower run"
+    if stored["format"] != FORMAT:
+        return f"its format {stored['format']} needs a newer paramserver"
+    if stored["strategy"] != given["strategy"]:
+        return f"it was started with {stored['strategy']}, not {given['strategy']}"
+    for key in stored["shapes"] | given["shapes"]:
+        if (before := stored["shapes"].get(key, "absent")) != (now := given["shapes"].get(key, "absent")):
+            return f"its initial array {key!r} was {before}, and is now {now}"
+    return ""

@@ -1,0 +1,189 @@
+"""Captures and restores the attributes of a Flower strategy, which has no interface for its state.
+
+Invariant: every attribute is stored, is a function, or is ignored at the user's request; anything else is an error.
+Must not know: clusters, rounds.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import inspect
+import logging
+import os
+import random
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from typing import Any, NamedTuple
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord
+from flwr.serverapp.strategy import Strategy
+
+from paramserver.wire.checksum import digest
+from paramserver.worker import plain_data
+from paramserver.worker.errors import InvalidArgument
+
+log = logging.getLogger("paramserver")
+
+_RECORD = "paramserver record"
+_RECORDS = {kind.__name__: kind for kind in (ArrayRecord, ConfigRecord, MetricRecord)}
+
+
+def dumps(value: Any, name: str) -> bytes:
+    """As `plain_data.dumps`, also for Flower's records. Raises InvalidArgument."""
+    return plain_data.dumps(_plain(value), name, sys.maxsize)
+
+
+def loads(data: bytes) -> Any:
+    return _records(plain_data.loads(data))
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Array):
+        return {_RECORD: "Array", "items": [value.dtype, tuple(value.shape), value.stype, value.data]}
+    if isinstance(value, ArrayRecord | ConfigRecord | MetricRecord):
+        kind = next(name for name, kind in _RECORDS.items() if isinstance(value, kind))
+        return {_RECORD: kind, "items": _plain(dict(value))}
+    return _mapped(_plain, value)
+
+
+def _records(value: Any) -> Any:
+    if isinstance(value, dict) and _RECORD in value:
+        items = value["items"]
+        return Array(*items) if value[_RECORD] == "Array" else _RECORDS[value[_RECORD]](_records(items))
+    return _mapped(_records, value)
+
+
+def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
+    if isinstance(value, dict):
+        copy = value.copy()
+        for key in value:
+            copy[key] = function(value[key])
+        return copy
+    return type(value)(map(function, value)) if type(value) in (list, tuple) else value
+
+
+class _Slot(NamedTuple):
+    """One attribute, or one entry of a configuration."""
+
+    values: MutableMapping[str, Any]
+    key: str
+
+    def get(self) -> Any:
+        value = self.values[self.key]
+        if isinstance(value, np.random.Generator):
+            return value.bit_generator.state
+        if isinstance(value, np.random.RandomState):
+            return value.get_state()
+        if isinstance(value, random.Random):
+            return value.getstate()
+        if isinstance(value, os.PathLike | enum.Enum):
+            return repr(value)
+        return value.state_dict() if _is_stateful(value) else value
+
+    def set(self, stored: Any) -> None:
+        value = self.values.get(self.key)
+        if isinstance(value, np.random.Generator):
+            value.bit_generator.state = stored
+        elif isinstance(value, np.random.RandomState):
+            value.set_state(stored)
+        elif isinstance(value, random.Random):
+            value.setstate(stored)
+        elif _is_stateful(value):
+            value.load_state_dict(stored)  # type: ignore[union-attr]
+        elif isinstance(value, defaultdict):
+            self.values[self.key] = defaultdict(value.default_factory, stored)
+        else:
+            self.values[self.key] = stored
+
+    @property
+    def rebuilt(self) -> str | None:
+        """The value's type, if only the strategy's constructor can create it."""
+        value = self.values.get(self.key)
+        kinds = np.random.Generator | np.random.RandomState | random.Random | os.PathLike | enum.Enum
+        return type(value).__name__ if isinstance(value, kinds) or _is_stateful(value) else None
+
+
+def _is_stateful(value: Any) -> bool:
+    return callable(getattr(value, "state_dict", None)) and callable(getattr(value, "load_state_dict", None))
+
+
+def _is_code(value: Any) -> bool:
+    return inspect.isroutine(value) or isinstance(value, type | functools.partial | logging.Logger)
+
+
+class StrategyState:
+    """Create it before the first round. Attributes that still have their values of that moment are settings: they are
+    not stored, so that a resumed run can change them."""
+
+    def __init__(self, strategy: Strategy, configs: Mapping[str, ConfigRecord], ignore: Collection[str]) -> None:
+        """Raises InvalidArgument for an attribute that cannot be stored."""
+        self._strategy, self._configs, self._ignore = strategy, configs, ignore
+        self._initial = {path: digest([data]) for path, data in self._encoded()}
+        self._rebuilt = {path: slot.rebuilt for path, slot in self._slots()}
+        self._changed: set[str] = set()
+
+    @property
+    def kind(self) -> str:
+        """The class of the strategy and of those that it wraps."""
+        return " of ".join(type(one).__name__ for _, one in _nested("strategy", self._strategy))
+
+    def _owners(self) -> dict[str, MutableMapping[str, Any]]:
+        return {path: vars(one) for path, one in _nested("strategy", self._strategy)} | dict(self._configs)
+
+    def _slots(self) -> Iterator[tuple[str, _Slot]]:
+        for path, values in self._owners().items():
+            for key, value in values.items():
+                if key not in self._ignore and not isinstance(value, Strategy) and not _is_code(value):
+                    yield f"{path}[{key!r}]" if path in self._configs else f"{path}.{key}", _Slot(values, key)
+
+    def _encoded(self) -> Iterator[tuple[str, bytes]]:
+        for path, slot in self._slots():
+            try:
+                yield path, dumps(slot.get(), path)
+            except InvalidArgument as error:
+                raise InvalidArgument(error.cause, _hint(slot.key)) from None
+
+    def capture(self) -> dict[str, Any]:
+        """Raises InvalidArgument for an attribute that cannot be stored."""
+        slots, owners = dict(self._slots()), {id(values): path for path, values in self._owners().items()}
+        changed = []
+        for path, data in self._encoded():
+            if path in self._changed or digest([data]) != self._initial.get(path):
+                slot = slots[path]
+                fixed = isinstance(slot.values[slot.key], os.PathLike | enum.Enum)
+                if fixed or slot.rebuilt != self._rebuilt.get(path):
+                    kind = slot.rebuilt or self._rebuilt[path]
+                    raise InvalidArgument(
+                        f"{path} was assigned during the run, and a {kind} cannot be recreated",
+                        f"assign it only in the constructor, or {_hint(slot.key)}",
+                    )
+                self._changed.add(path)
+                changed.append((path, owners[id(slot.values)], slot.key, data))
+        generators = {"python": random.getstate(), "numpy": np.random.get_state()}
+        return {"initial": self._initial, "changed": changed, **generators}
+
+    def restore(self, stored: Mapping[str, Any]) -> None:
+        owners = self._owners()
+        for path, owner, key, data in stored["changed"]:
+            if key not in self._ignore:
+                _Slot(owners[owner], key).set(loads(data))
+                self._changed.add(path)
+        for path in sorted(self._initial.keys() & stored["initial"].keys() - self._changed):
+            if self._initial[path] != stored["initial"][path]:
+                log.warning("%s differs from the stored run; the run continues with the new value", path)
+        random.setstate(stored["python"])
+        np.random.set_state(stored["numpy"])
+
+
+def _hint(key: str) -> str:
+    return f"give it state_dict() and load_state_dict(); if it holds no training state, pass ignore=[{key!r}]"
+
+
+def _nested(path: str, strategy: Strategy) -> Iterator[tuple[str, Strategy]]:
+    yield path, strategy
+    for key, value in vars(strategy).items():
+        if isinstance(value, Strategy):
+            yield from _nested(f"{path}.{key}", value)
