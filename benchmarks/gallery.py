@@ -1,0 +1,148 @@
+"""Runs the examples as docs/examples.md shows them, each in an empty directory, and stores their times and outputs.
+
+    python -m benchmarks.gallery [NAME ...]           the examples whose packages are installed
+    python -m benchmarks.gallery --seeds [NAME ...]   the results of the workload examples with five seeds
+
+The commands use the `paramserver` that is installed for this interpreter. Stored rows of other examples are kept.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib.util
+import os
+import re
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from benchmarks.common import markdown, results
+
+STORED = results.ROOT / "benchmarks/results/gallery.json"
+SEEDS = (1, 2, 3, 4, 5)
+PACKAGES = {"demo": "sklearn", "lab": "matplotlib"}
+"""What to look for, where it differs from the extra's name."""
+
+
+class Example(NamedTuple):
+    """`arguments` may name `$PARAMSERVER_SERVERS`. `result` matches the line of the output that the page shows."""
+
+    name: str
+    summary: str
+    workers: int = 1
+    extras: str = ""
+    arguments: str = ""
+    result: str = "."
+    program: str = "python"
+
+    @property
+    def command(self) -> str:
+        script = f"{self.program} {self.name}.py {self.arguments}".strip()
+        workers = f"-n {self.workers} " if self.workers > 1 else ""
+        return f"paramserver launch {workers}--local-servers state -- " + (
+            f"sh -c '{script}'" if "$" in script else script
+        )
+
+
+SERVERS = "$PARAMSERVER_SERVERS"
+TORCHRUN = "torchrun --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1 --nproc-per-node=2"
+EXAMPLES = (
+    Example("embed_torch", "A CNN with [PyTorch](guide/pytorch.md).", 2, "torch", result="digest"),
+    Example("finetune_gpt2", "DistilGPT2 with the [Hugging Face Trainer](guide/transformers.md).", 2, "transformers",
+            "--steps 5 --batch-size 1", "train_loss"),
+    Example("embed_jax", "A [JAX](guide/jax.md) loop whose optimizer runs on the servers.", 2, "jax"),
+    Example("embed_launch", "A NumPy loop for any number of ranks under the [launcher](guide/launch.md).", 4),
+    Example("embed_numpy", "A [NumPy loop](guide/client.md) that manages its own session.", 2, "", f"{SERVERS} $RANK"),
+    Example("embed_asyncio", "Two ranks as asyncio tasks in one process.", arguments=SERVERS),
+    Example("embed_accumulate", "[Gradient accumulation](guide/partial-gradients.md).", arguments=SERVERS),
+    Example("embed_cupy", "A [CuPy](guide/cupy.md) loop, which uses NumPy without a GPU.", arguments=SERVERS),
+    Example("ray_train", "Workers as Ray actors.", 1, "ray", f"--servers {SERVERS} --workers 2 --session-dir sessions",
+            "digest"),
+    Example("diloco_numpy", "[DiLoCo](guide/diloco.md) in NumPy, with workers that join and leave.", 2, result="loss"),
+    Example("diloco_torch", "DiLoCo with PyTorch.", 2, "torch", "10", "loss"),
+    Example("diloco_fsdp", "DiLoCo with an FSDP2 group as one worker.", 1, "torch", "--rounds 4", "loss", TORCHRUN),
+    Example("keras_cnn", "DiLoCo with [Keras](guide/keras.md).", 2, "keras,torch,demo", "--rounds 5", "accuracy",
+            "env KERAS_BACKEND=torch python"),
+    Example("rollouts", "Reinforcement learning with [published weights](guide/publish.md).", arguments=SERVERS),
+    Example("federated", "[Federated averaging](guide/federated.md) with eight clients whose data differ.", 8, "demo"),
+    Example("ensemble", "Four models on one cluster, combined by voting, weighted averaging and stacking.", 4, "demo"),
+    Example("maddpg", "Multi-agent DDPG with asynchronous updates and shared target networks.", 2, "lab",
+            result="result"),
+)  # fmt: skip
+BY_NAME = {one.name: one for one in EXAMPLES}
+SEEDED = ("federated", "federated --server adam", "ensemble", "maddpg")
+
+
+def run(example: Example) -> dict[str, Any]:
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = os.environ | {"PATH": path, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    with tempfile.TemporaryDirectory() as directory:
+        shutil.copy(results.ROOT / "examples" / f"{example.name}.py", directory)
+        began = time.monotonic()
+        done = subprocess.run(example.command, shell=True, cwd=directory, env=environment, capture_output=True, text=True)
+        seconds = time.monotonic() - began
+        if done.returncode:
+            sys.exit(f"{example.command} exited with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-4000:]}")
+        if (plot := Path(directory, "maddpg.png")).exists() and not example.arguments:
+            shutil.copy(plot, results.ROOT / "docs/benchmarks")
+    lines = [re.sub(r"^\[\d+\] ", "", line) for line in done.stdout.splitlines()]
+    return {"seconds": round(seconds), "output": [line for line in lines if re.search(example.result, line)][-1]}
+
+
+def seeded(words: str) -> list[dict[str, float]]:
+    """The named numbers of the result line, for each seed."""
+    name, _, arguments = words.partition(" ")
+    runs = (run(BY_NAME[name]._replace(arguments=f"{arguments} --seed {seed}", result="result:")) for seed in SEEDS)
+    return [{what: float(value) for what, value in re.findall(r"(\w[a-z ]+) (-?[\d.]+)", one["output"])} for one in runs]
+
+
+def page(stored: dict[str, Any]) -> str:
+    sections = []
+    for one in EXAMPLES:
+        needs = f" Extras: `{one.extras}`." if one.extras else ""
+        found = stored["runs"].get(one.name)
+        took = f" It takes about {found['seconds']} s." if found else ""
+        output = f"\n\n```text\n{found['output']}\n```" if found else ""
+        link = f"[Source](../examples/{one.name}.py)."
+        sections.append(f"### {one.name}.py\n\n{one.summary}{needs}{took} {link}\n\n```sh\n{one.command}\n```{output}")
+    return "\n\n".join(sections)
+
+
+def table(stored: dict[str, Any]) -> str:
+    rows = [
+        [f"`{words}`", what, ", ".join(f"{one[what]:.1f}" for one in runs), f"{statistics.mean(one[what] for one in runs):.1f}"]
+        for words, runs in stored["seeds"].items()
+        for what in runs[0]
+    ]
+    return "\n".join(markdown.grid(["Example", "Result", "Seeds 1 to 5", "Mean"], rows))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="examples, without .py (default: all)")
+    parser.add_argument("--seeds", action="store_true", help="measure results with five seeds instead of times")
+    options = parser.parse_args()
+    if unknown := set(options.names) - set(BY_NAME):
+        parser.error(f"unknown examples: {', '.join(sorted(unknown))}")
+    for words in SEEDED if options.seeds else BY_NAME:
+        example = BY_NAME[words.split()[0]]
+        if options.names and example.name not in options.names:
+            continue
+        extras = filter(None, example.extras.split(","))
+        if missing := [one for one in extras if importlib.util.find_spec(PACKAGES.get(one, one)) is None]:
+            print(f"{words}: skipped, because it needs the extras {', '.join(missing)}", flush=True)
+            continue
+        found = seeded(words) if options.seeds else run(example)
+        print(f"{words}: {found}", flush=True)
+        stored = results.stored("gallery")
+        stored["seeds" if options.seeds else "runs"][words] = found
+        results.save(stored, str(STORED))
+
+
+if __name__ == "__main__":
+    main()
