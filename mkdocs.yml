@@ -71,6 +71,7 @@ nav:
       - tutorial.md
       - guide/from-ddp.md
       - guide/quickstart.md
+      - examples.md
   - Concepts:
       - concepts.md
       - guide/consistency.md

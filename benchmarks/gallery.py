@@ -84,7 +84,9 @@ def run(example: Example) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as directory:
         shutil.copy(results.ROOT / "examples" / f"{example.name}.py", directory)
         began = time.monotonic()
-        done = subprocess.run(example.command, shell=True, cwd=directory, env=environment, capture_output=True, text=True)
+        done = subprocess.run(
+            example.command, shell=True, cwd=directory, env=environment, capture_output=True, text=True
+        )
         seconds = time.monotonic() - began
         if done.returncode:
             sys.exit(f"{example.command} exited with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-4000:]}")
@@ -98,7 +100,9 @@ def seeded(words: str) -> list[dict[str, float]]:
     """The named numbers of the result line, for each seed."""
     name, _, arguments = words.partition(" ")
     runs = (run(BY_NAME[name]._replace(arguments=f"{arguments} --seed {seed}", result="result:")) for seed in SEEDS)
-    return [{what: float(value) for what, value in re.findall(r"(\w[a-z ]+) (-?[\d.]+)", one["output"])} for one in runs]
+    return [
+        {what: float(value) for what, value in re.findall(r"(\w[a-z ]+) (-?[\d.]+)", one["output"])} for one in runs
+    ]
 
 
 def page(stored: dict[str, Any]) -> str:
@@ -115,7 +119,12 @@ def page(stored: dict[str, Any]) -> str:
 
 def table(stored: dict[str, Any]) -> str:
     rows = [
-        [f"`{words}`", what, ", ".join(f"{one[what]:.1f}" for one in runs), f"{statistics.mean(one[what] for one in runs):.1f}"]
+        [
+            f"`{words}`",
+            what,
+            ", ".join(f"{one[what]:.1f}" for one in runs),
+            f"{statistics.mean(one[what] for one in runs):.1f}",
+        ]
         for words, runs in stored["seeds"].items()
         for what in runs[0]
     ]

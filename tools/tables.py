@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, recovery, report
+from benchmarks import export, gallery, recovery, report
 from benchmarks.commits import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
@@ -61,6 +61,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "models": lambda: report.models(stored("models")),
     "learned": lambda: report.learned(stored("models_learned")),
     "export": lambda: export.table(stored("export")),
+    "gallery": lambda: gallery.page(stored("gallery")),
+    "gallery-seeds": lambda: gallery.table(stored("gallery")),
     "mutations": catalogue.table,
 }
 
