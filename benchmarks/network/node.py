@@ -1,0 +1,95 @@
+"""One host's process in the network benchmark. It reads commands from standard input and responds with a JSON line each.
+
+    python -m benchmarks.network.node SYSTEM SETTINGS_AS_JSON
+
+Must not know: namespaces, rates, the other systems.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import sys
+import threading
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+SO_MAX_PACING_RATE = 47
+TIMEOUT_S = 300
+
+Commands = dict[str, Callable[[], Any]]
+
+
+def ours(rank: int, ranks: int, model_bytes: int, servers: list[str], options: dict[str, Any]) -> Commands:
+    """A worker: each step pushes a gradient and receives the new weights."""
+    import numpy as np
+
+    import paramserver
+    from paramserver.admin import status
+
+    initial = {"w": np.zeros(model_bytes // 4, np.float32)}
+    client = paramserver.connect(",".join(servers), timeout=TIMEOUT_S)
+    options = {"name": "network", **options}
+    model = client.model(
+        options.pop("name"), initial, optimizer=paramserver.sgd(1), rank=rank, ranks=ranks, initial=initial, **options
+    )
+    gradient = model.buffer()
+    gradient["w"][:] = np.random.default_rng(rank).random(model_bytes // 4, np.float32)
+    latest: dict[str, Any] = {}
+
+    def step() -> None:
+        latest["weights"] = model.push_pull(gradient, step=model.step).result()
+
+    def groups() -> list[tuple[int, int, int]]:
+        nodes = status.reached(status.ask_all(servers, timeout_s=20))
+        return sorted((one.group, node.node, one.term) for node in nodes for one in node.groups if one.leads)
+
+    return {"step": step, "leaders": groups, "checksum": lambda: zlib.crc32(latest["weights"]["w"])}
+
+
+def gloo(rank: int, ranks: int, model_bytes: int, store: str) -> Commands:
+    """A rank of gloo: each step is one all-reduce in place, without an optimizer."""
+    import torch
+    from torch import distributed
+
+    torch.set_num_threads(1)
+    distributed.init_process_group("gloo", f"file://{store}", rank=rank, world_size=ranks)
+    gradient = torch.zeros(model_bytes // 4)
+    return {"step": lambda: distributed.all_reduce(gradient)}
+
+
+def tcp(port: int, targets: list[str], shard_bytes: int, bytes_per_s: int) -> Commands:
+    """Each step sends a shard to every target and receives as many, all at once, each connection at a fixed rate."""
+    listener = socket.create_server(("", port), backlog=len(targets))
+    outgoing: list[socket.socket] = []
+    incoming: list[socket.socket] = []
+    shard = bytearray(shard_bytes)
+
+    def connect() -> None:
+        outgoing.extend(socket.create_connection((target, port)) for target in targets)
+        incoming.extend(listener.accept()[0] for _ in targets)
+        for one in outgoing:
+            one.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, bytes_per_s)
+
+    def step() -> None:
+        threads = [threading.Thread(target=one.sendall, args=(shard,)) for one in outgoing]
+        threads += [threading.Thread(target=one.recv_into, args=(shard, 0, socket.MSG_WAITALL)) for one in incoming]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+    return {"connect": connect, "step": step}
+
+
+def main() -> None:
+    systems: dict[str, Callable[..., Commands]] = {"ours": ours, "gloo": gloo, "tcp": tcp}
+    commands = systems[sys.argv[1]](**json.loads(sys.argv[2]))
+    print("null", flush=True)
+    for line in sys.stdin:
+        print(json.dumps(commands[line.strip()]()), flush=True)
+
+
+if __name__ == "__main__":
+    main()

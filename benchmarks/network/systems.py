@@ -1,0 +1,202 @@
+"""Starts paramserver, gloo and plain TCP on the hosts, and times their steps.
+
+Hosts 0 to W - 1 are the workers and the servers follow. A step lasts from a common start until the last worker has its
+result, so consecutive steps never overlap. Must not know: which cases are measured, how results are shown.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import IO, Any, Self
+
+from benchmarks.common import secured
+from benchmarks.common.results import ROOT
+from benchmarks.network.node import TIMEOUT_S
+from benchmarks.peers.environment import interpreter
+from paramserver.admin import certificates
+from paramserver.lab.cluster import PARAMSERVER, READY_TIMEOUT_S, wait_for
+from paramserver.lab.errors import Died, NotReady
+from paramserver.lab.hosts import INTERFACE, Hosts
+from paramserver.lab.processes import tied
+
+FOLLOWERS = 2
+PACED_SHARE = 0.94
+"""Of a link's rate, for the payload of plain TCP. Headers take 4.4%, and acknowledgments take some more."""
+_ports = count(7101)
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    workers: int
+    servers: int
+    model_mb: int
+    mbit: float
+
+    @property
+    def model_bytes(self) -> int:
+        return self.model_mb << 20
+
+    @property
+    def transfer_s(self) -> float:
+        """The time that one link needs for the model's bytes."""
+        return self.model_bytes * 8 / (self.mbit * 1e6)
+
+    @property
+    def server_hosts(self) -> range:
+        return range(self.workers, self.workers + self.servers)
+
+
+class System:
+    """Processes that take steps together. They end with the `with` block."""
+
+    def __init__(self, hosts: Hosts) -> None:
+        self.hosts = hosts
+        self.nodes: list[subprocess.Popen[str]] = []
+        self._stack = ExitStack()
+        self.directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-network-")))
+
+    def start(self) -> None:
+        raise NotImplementedError
+
+    def step(self) -> float:
+        """Take one step, and return its seconds."""
+        began = time.perf_counter()
+        self.ask("step")
+        return time.perf_counter() - began
+
+    def ask(self, command: str, nodes: Iterable[subprocess.Popen[str]] | None = None) -> list[Any]:
+        asked = list(self.nodes if nodes is None else nodes)
+        for node in asked:
+            print(command, file=node.stdin, flush=True)
+        return self.responses(asked)
+
+    def responses(self, nodes: Iterable[subprocess.Popen[str]]) -> list[Any]:
+        found = []
+        for node in nodes:
+            assert node.stdout is not None
+            if not select.select([node.stdout], [], [], TIMEOUT_S)[0]:
+                raise NotReady(f"a process of {type(self).__name__} did not respond within {TIMEOUT_S} s")
+            if not (line := node.stdout.readline()):
+                raise Died(f"a process of {type(self).__name__} exited with {node.wait()}", "see its output above")
+            found.append(json.loads(line))
+        return found
+
+    def spawn(
+        self, host: int, system: str, python: str, environment: Mapping[str, str], **settings: Any
+    ) -> subprocess.Popen[str]:
+        return self.run(host, [python, "-m", "benchmarks.network.node", system, json.dumps(settings)], environment)
+
+    def run(
+        self, host: int, command: list[str], environment: Mapping[str, str], stderr: IO[str] | None = None
+    ) -> subprocess.Popen[str]:
+        line, pipe, variables = tied(self.hosts.command(host, command)), subprocess.PIPE, {**os.environ, **environment}
+        node = subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=stderr, text=True, cwd=ROOT, env=variables)
+        self._stack.enter_context(node)
+        self._stack.callback(node.kill)
+        return node
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self._stack.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+
+class Ours(System):
+    """Servers with default flags (three replicas, fsync), and workers. `options`: for `client.model`."""
+
+    def __init__(self, hosts: Hosts, setting: Setting, *, tls: bool = False, **options: Any) -> None:
+        super().__init__(hosts)
+        self._setting, self._tls, self._options = setting, tls, options
+        port = next(_ports)
+        self.addresses = [f"{hosts.address(host)}:{port}" for host in setting.server_hosts]
+        self.servers: list[subprocess.Popen[str]] = []
+
+    def start(self) -> None:
+        setting, hosts = self._setting, self.hosts
+        if self._tls:
+            certificates.create(self.directory, [*map(hosts.address, setting.server_hosts)], days=secured.DAYS)
+        members = ",".join(f"{node}={address}" for node, address in enumerate(self.addresses, 1))
+        for node, host in enumerate(setting.server_hosts, 1):
+            flags = ["--node", str(node), "--members", members, "--data-dir", str(self.directory / f"node-{node}")]
+            command = [*PARAMSERVER, "server", *flags, *["--allow-remote"] * (not self._tls)]
+            log = self._stack.enter_context((self.directory / f"server-{node}.log").open("w"))
+            self.servers.append(self.run(host, command, self._shown(hosts.address(host)), stderr=log))
+        for node, server in enumerate(self.servers, 1):
+            assert server.stdout is not None
+            if not any(line.startswith("ready ") for line in server.stdout):
+                raise Died(f"server {node} did not start", (self.directory / f"server-{node}.log").read_text())
+        self.nodes = self.open(range(setting.workers), setting.model_bytes, **self._options)
+        wait_for(self._balanced, "each server to lead one data group", READY_TIMEOUT_S, 0.5)
+
+    def open(self, hosts: Iterable[int], model_bytes: int, **options: Any) -> list[subprocess.Popen[str]]:
+        """Start the workers of a model, one on each of these hosts."""
+        places = list(hosts)
+        common = {"ranks": len(places), "model_bytes": model_bytes, "servers": self.addresses, "options": options}
+        shown = self._shown(secured.CLIENT)
+        nodes = [self.spawn(host, "ours", sys.executable, shown, rank=at, **common) for at, host in enumerate(places)]
+        self.responses(nodes)
+        return nodes
+
+    def _shown(self, name: str) -> dict[str, str]:
+        return secured.environment(self.directory, name) if self._tls else {}
+
+    def _balanced(self) -> bool:
+        return len({node for group, node, _ in self.ask("leaders", self.nodes[:1])[0] if group}) == len(self.servers)
+
+    def terms(self) -> int:
+        """The sum of all groups' terms, which every election raises."""
+        return sum(term for _, _, term in self.ask("leaders", self.nodes[:1])[0])
+
+
+class Gloo(System):
+    def __init__(self, hosts: Hosts, setting: Setting) -> None:
+        super().__init__(hosts)
+        self._setting = setting
+
+    def start(self) -> None:
+        ranks, python = self._setting.workers, interpreter("torch")
+        common = {"ranks": ranks, "model_bytes": self._setting.model_bytes, "store": str(self.directory / "store")}
+        environment = {"GLOO_SOCKET_IFNAME": INTERFACE}
+        self.nodes = [self.spawn(rank, "gloo", python, environment, rank=rank, **common) for rank in range(ranks)]
+        self.responses(self.nodes)
+
+
+class PlainTcp(System):
+    """The bytes of a replicated step with no dependencies between them, and each connection paced to its share of a
+    rate that it is told. No real protocol can be faster."""
+
+    def __init__(self, hosts: Hosts, setting: Setting) -> None:
+        super().__init__(hosts)
+        self._setting = setting
+
+    def start(self) -> None:
+        setting = self._setting
+        workers, servers = range(setting.workers), setting.server_hosts
+        targets = [list(servers) for _ in workers]
+        for at in range(setting.servers):
+            targets.append([*workers, *(servers[(at + 1 + k) % setting.servers] for k in range(FOLLOWERS))])
+        rate = int(PACED_SHARE * setting.mbit * 1e6 / 8 / max(map(len, targets)))
+        common = {"port": next(_ports), "shard_bytes": setting.model_bytes // setting.servers, "bytes_per_s": rate}
+        self.nodes = [
+            self.spawn(host, "tcp", sys.executable, {}, targets=[*map(self.hosts.address, to)], **common)
+            for host, to in enumerate(targets)
+        ]
+        self.responses(self.nodes)
+        self.ask("connect")
