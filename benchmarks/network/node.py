@@ -1,4 +1,4 @@
-"""One host's process in the network benchmark. It reads commands from standard input and responds with a JSON line each.
+"""One host's process in the network benchmark. It responds to each command on standard input with a JSON line.
 
     python -m benchmarks.network.node SYSTEM SETTINGS_AS_JSON
 
@@ -7,11 +7,11 @@ Must not know: namespaces, rates, the other systems.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import socket
 import sys
 import threading
-import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -21,7 +21,7 @@ TIMEOUT_S = 300
 Commands = dict[str, Callable[[], Any]]
 
 
-def ours(rank: int, ranks: int, model_bytes: int, servers: list[str], options: dict[str, Any]) -> Commands:
+def ours(rank: int, ranks: int, model_bytes: int, servers: list[str], name: str, block_bytes: int | None) -> Commands:
     """A worker: each step pushes a gradient and receives the new weights."""
     import numpy as np
 
@@ -30,22 +30,26 @@ def ours(rank: int, ranks: int, model_bytes: int, servers: list[str], options: d
 
     initial = {"w": np.zeros(model_bytes // 4, np.float32)}
     client = paramserver.connect(",".join(servers), timeout=TIMEOUT_S)
-    options = {"name": "network", **options}
     model = client.model(
-        options.pop("name"), initial, optimizer=paramserver.sgd(1), rank=rank, ranks=ranks, initial=initial, **options
+        name, initial, optimizer=paramserver.sgd(1), rank=rank, ranks=ranks, initial=initial, block_bytes=block_bytes
     )
     gradient = model.buffer()
-    gradient["w"][:] = np.random.default_rng(rank).random(model_bytes // 4, np.float32)
+    pattern = np.random.default_rng(0).integers(256, size=model_bytes // 4, dtype=np.uint8)
+    gradient["w"][:] = pattern + np.float32(rank)
     latest: dict[str, Any] = {}
 
     def step() -> None:
         latest["weights"] = model.push_pull(gradient, step=model.step).result()
 
+    def exact() -> bool:
+        """The gradients are small integers, so rounding plays no part."""
+        return bool(np.array_equal(latest["weights"]["w"], -model.step * (pattern + np.float32((ranks - 1) / 2))))
+
     def groups() -> list[tuple[int, int, int]]:
         nodes = status.reached(status.ask_all(servers, timeout_s=20))
         return sorted((one.group, node.node, one.term) for node in nodes for one in node.groups if one.leads)
 
-    return {"step": step, "leaders": groups, "checksum": lambda: zlib.crc32(latest["weights"]["w"])}
+    return {"step": step, "leaders": groups, "exact": exact}
 
 
 def gloo(rank: int, ranks: int, model_bytes: int, store: str) -> Commands:
@@ -83,8 +87,26 @@ def tcp(port: int, targets: list[str], shard_bytes: int, bytes_per_s: int) -> Co
     return {"connect": connect, "step": step}
 
 
+def download(port: int, source: str | None) -> Commands:
+    """Another program's traffic: one connection that sends, or receives from `source`, as fast as it can."""
+
+    def run(connection: socket.socket) -> None:
+        buffer = bytearray(1 << 20)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")  # It fills the queue.
+        with contextlib.suppress(OSError):
+            while connection.recv_into(buffer, 0, socket.MSG_WAITALL) if source else connection.send(buffer):
+                pass
+
+    if source is None:
+        listener = socket.create_server(("", port))
+        threading.Thread(target=lambda: run(listener.accept()[0]), daemon=True).start()
+    else:
+        threading.Thread(target=run, args=(socket.create_connection((source, port)),), daemon=True).start()
+    return {}
+
+
 def main() -> None:
-    systems: dict[str, Callable[..., Commands]] = {"ours": ours, "gloo": gloo, "tcp": tcp}
+    systems: dict[str, Callable[..., Commands]] = {"ours": ours, "gloo": gloo, "tcp": tcp, "download": download}
     commands = systems[sys.argv[1]](**json.loads(sys.argv[2]))
     print("null", flush=True)
     for line in sys.stdin:

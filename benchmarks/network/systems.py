@@ -13,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import count
@@ -25,7 +25,7 @@ from benchmarks.common.results import ROOT
 from benchmarks.network.node import TIMEOUT_S
 from benchmarks.peers.environment import interpreter
 from paramserver.admin import certificates
-from paramserver.lab.cluster import PARAMSERVER, READY_TIMEOUT_S, wait_for
+from paramserver.lab.cluster import PARAMSERVER, wait_for
 from paramserver.lab.errors import Died, NotReady
 from paramserver.lab.hosts import INTERFACE, Hosts
 from paramserver.lab.processes import tied
@@ -33,7 +33,10 @@ from paramserver.lab.processes import tied
 FOLLOWERS = 2
 PACED_SHARE = 0.94
 """Of a link's rate, for the payload of plain TCP. Headers take 4.4%, and acknowledgments take some more."""
-_ports = count(7101)
+POLL_S = 0.5
+PORTS = count(7101)
+
+Node = subprocess.Popen[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,12 @@ class Setting:
     servers: int
     model_mb: int
     mbit: float
+    block_bytes: int | None = None
+
+    @property
+    def flags(self) -> tuple[str, ...]:
+        """Every pair of servers exchanges heartbeats. With many servers on one machine, those would use up its CPU."""
+        return ("--heartbeat-ms", "250", "--election-timeout-ms", "1500") if self.servers > 3 else ()
 
     @property
     def model_bytes(self) -> int:
@@ -62,26 +71,29 @@ class System:
 
     def __init__(self, hosts: Hosts) -> None:
         self.hosts = hosts
-        self.nodes: list[subprocess.Popen[str]] = []
+        self.nodes: list[Node] = []
         self._stack = ExitStack()
         self.directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-network-")))
 
     def start(self) -> None:
         raise NotImplementedError
 
-    def step(self) -> float:
+    def step(self, nodes: Iterable[Node] | None = None) -> float:
         """Take one step, and return its seconds."""
         began = time.perf_counter()
-        self.ask("step")
+        self.ask("step", nodes)
         return time.perf_counter() - began
 
-    def ask(self, command: str, nodes: Iterable[subprocess.Popen[str]] | None = None) -> list[Any]:
+    def ask(self, command: str, nodes: Iterable[Node] | None = None) -> list[Any]:
         asked = list(self.nodes if nodes is None else nodes)
-        for node in asked:
-            print(command, file=node.stdin, flush=True)
+        self.tell(command, asked)
         return self.responses(asked)
 
-    def responses(self, nodes: Iterable[subprocess.Popen[str]]) -> list[Any]:
+    def tell(self, command: str, nodes: Iterable[Node]) -> None:
+        for node in nodes:
+            print(command, file=node.stdin, flush=True)
+
+    def responses(self, nodes: Iterable[Node]) -> list[Any]:
         found = []
         for node in nodes:
             assert node.stdout is not None
@@ -93,13 +105,11 @@ class System:
         return found
 
     def spawn(
-        self, host: int, system: str, python: str, environment: Mapping[str, str], **settings: Any
-    ) -> subprocess.Popen[str]:
+        self, host: int, system: str, environment: Mapping[str, str], python: str = sys.executable, **settings: Any
+    ) -> Node:
         return self.run(host, [python, "-m", "benchmarks.network.node", system, json.dumps(settings)], environment)
 
-    def run(
-        self, host: int, command: list[str], environment: Mapping[str, str], stderr: IO[str] | None = None
-    ) -> subprocess.Popen[str]:
+    def run(self, host: int, command: list[str], environment: Mapping[str, str], stderr: IO[str] | None = None) -> Node:
         line, pipe, variables = tied(self.hosts.command(host, command)), subprocess.PIPE, {**os.environ, **environment}
         node = subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=stderr, text=True, cwd=ROOT, env=variables)
         self._stack.enter_context(node)
@@ -119,50 +129,68 @@ class System:
 
 
 class Ours(System):
-    """Servers with default flags (three replicas, fsync), and workers. `options`: for `client.model`."""
+    """Servers with three replicas and fsync, and the workers of one model. `environment` is for all of them."""
 
-    def __init__(self, hosts: Hosts, setting: Setting, *, tls: bool = False, **options: Any) -> None:
+    def __init__(
+        self, hosts: Hosts, setting: Setting, *, tls: bool = False, environment: Mapping[str, str] | None = None
+    ) -> None:
         super().__init__(hosts)
-        self._setting, self._tls, self._options = setting, tls, options
-        port = next(_ports)
+        self._setting, self._tls, self._environment = setting, tls, dict(environment or {})
+        port = next(PORTS)
         self.addresses = [f"{hosts.address(host)}:{port}" for host in setting.server_hosts]
-        self.servers: list[subprocess.Popen[str]] = []
+        self.servers: list[Node] = []
+        self._models = count()
 
     def start(self) -> None:
         setting, hosts = self._setting, self.hosts
         if self._tls:
             certificates.create(self.directory, [*map(hosts.address, setting.server_hosts)], days=secured.DAYS)
-        members = ",".join(f"{node}={address}" for node, address in enumerate(self.addresses, 1))
+        flags = ["--members", ",".join(f"{node}={address}" for node, address in enumerate(self.addresses, 1))]
+        flags += [*setting.flags, *["--allow-remote"] * (not self._tls)]
         for node, host in enumerate(setting.server_hosts, 1):
-            flags = ["--node", str(node), "--members", members, "--data-dir", str(self.directory / f"node-{node}")]
-            command = [*PARAMSERVER, "server", *flags, *["--allow-remote"] * (not self._tls)]
+            own = ["--node", str(node), "--data-dir", str(self.directory / f"node-{node}")]
             log = self._stack.enter_context((self.directory / f"server-{node}.log").open("w"))
-            self.servers.append(self.run(host, command, self._shown(hosts.address(host)), stderr=log))
+            environment = self._environment | self._shown(hosts.address(host))
+            self.servers.append(self.run(host, [*PARAMSERVER, "server", *own, *flags], environment, stderr=log))
         for node, server in enumerate(self.servers, 1):
             assert server.stdout is not None
             if not any(line.startswith("ready ") for line in server.stdout):
                 raise Died(f"server {node} did not start", (self.directory / f"server-{node}.log").read_text())
-        self.nodes = self.open(range(setting.workers), setting.model_bytes, **self._options)
-        wait_for(self._balanced, "each server to lead one data group", READY_TIMEOUT_S, 0.5)
+        self.nodes = self.open(range(setting.workers), setting.block_bytes)
+        self.await_balance()
 
-    def open(self, hosts: Iterable[int], model_bytes: int, **options: Any) -> list[subprocess.Popen[str]]:
-        """Start the workers of a model, one on each of these hosts."""
-        places = list(hosts)
-        common = {"ranks": len(places), "model_bytes": model_bytes, "servers": self.addresses, "options": options}
-        shown = self._shown(secured.CLIENT)
-        nodes = [self.spawn(host, "ours", sys.executable, shown, rank=at, **common) for at, host in enumerate(places)]
+    def open(
+        self, hosts: Sequence[int], block_bytes: int | None, environment: Mapping[str, str] | None = None
+    ) -> list[Node]:
+        """Start the workers of another model, one on each of these hosts."""
+        model = {"name": f"model-{next(self._models)}", "block_bytes": block_bytes, "ranks": len(hosts)}
+        common = {"model_bytes": self._setting.model_bytes, "servers": self.addresses, **model}
+        variables = {**(self._environment if environment is None else environment), **self._shown(secured.CLIENT)}
+        nodes = [self.spawn(host, "ours", variables, rank=rank, **common) for rank, host in enumerate(hosts)]
         self.responses(nodes)
         return nodes
 
     def _shown(self, name: str) -> dict[str, str]:
         return secured.environment(self.directory, name) if self._tls else {}
 
-    def _balanced(self) -> bool:
-        return len({node for group, node, _ in self.ask("leaders", self.nodes[:1])[0] if group}) == len(self.servers)
+    def _leaders(self) -> list[tuple[int, int, int]]:
+        """The group, node and term of each leader, once every group has exactly one."""
+
+        def complete() -> Any:
+            found = self.ask("leaders", self.nodes[:1])[0]
+            return [group for group, _, _ in found] == list(range(len(self.servers) + 1)) and found
+
+        return wait_for(complete, "a leader of every group", TIMEOUT_S, POLL_S)
+
+    def await_balance(self) -> None:
+        def balanced() -> bool:
+            return len({node for group, node, _ in self._leaders() if group}) == len(self.servers)
+
+        wait_for(balanced, "each server to lead one data group", TIMEOUT_S, POLL_S)
 
     def terms(self) -> int:
-        """The sum of all groups' terms, which every election raises."""
-        return sum(term for _, _, term in self.ask("leaders", self.nodes[:1])[0])
+        """The sum of all groups' terms, which every change of a leader raises."""
+        return sum(term for _, _, term in self._leaders())
 
 
 class Gloo(System):
@@ -174,7 +202,7 @@ class Gloo(System):
         ranks, python = self._setting.workers, interpreter("torch")
         common = {"ranks": ranks, "model_bytes": self._setting.model_bytes, "store": str(self.directory / "store")}
         environment = {"GLOO_SOCKET_IFNAME": INTERFACE}
-        self.nodes = [self.spawn(rank, "gloo", python, environment, rank=rank, **common) for rank in range(ranks)]
+        self.nodes = [self.spawn(rank, "gloo", environment, python, rank=rank, **common) for rank in range(ranks)]
         self.responses(self.nodes)
 
 
@@ -193,9 +221,9 @@ class PlainTcp(System):
         for at in range(setting.servers):
             targets.append([*workers, *(servers[(at + 1 + k) % setting.servers] for k in range(FOLLOWERS))])
         rate = int(PACED_SHARE * setting.mbit * 1e6 / 8 / max(map(len, targets)))
-        common = {"port": next(_ports), "shard_bytes": setting.model_bytes // setting.servers, "bytes_per_s": rate}
+        common = {"port": next(PORTS), "shard_bytes": setting.model_bytes // setting.servers, "bytes_per_s": rate}
         self.nodes = [
-            self.spawn(host, "tcp", sys.executable, {}, targets=[*map(self.hosts.address, to)], **common)
+            self.spawn(host, "tcp", {}, targets=[*map(self.hosts.address, to)], **common)
             for host, to in enumerate(targets)
         ]
         self.responses(self.nodes)

@@ -20,6 +20,9 @@ class Security(Protocol):
     async def report(self, address: str) -> None:
         """An introduction at `address` failed: log why, if that is due to the security."""
 
+    def bulk(self, connection: socket.socket) -> socket.socket:
+        """This connection is going to carry payloads. Returns the one that its thread uses in its place."""
+
 
 class PlainText:
     """Nothing is encrypted, and everybody is believed."""
@@ -32,3 +35,6 @@ class PlainText:
 
     async def report(self, address: str) -> None:
         return
+
+    def bulk(self, connection: socket.socket) -> socket.socket:
+        return connection

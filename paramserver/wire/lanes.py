@@ -20,6 +20,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import flow
 from paramserver.wire.errors import invalid
 from paramserver.wire.frames import HEADER_BYTES_MAX, PAYLOAD_BYTES_MAX, join_frame, parse_header, split_frame
 from paramserver.wire.tls import Certificates
@@ -152,7 +153,7 @@ class Lane:
                 # What the kernel took may never arrive, and it would go on trying for a quarter of an hour. Twice as
                 # long, so that a client that reads nothing is told why it is ended.
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 2 * stall_ms)
-        self._connection = connection
+        self._connection = flow.controlled(connection, flow.LANE_BYTES)
         self._prefix = bytearray(_PREFIX.size)
 
     def send(self, header: bytes, payload: memoryview | bytes) -> None:

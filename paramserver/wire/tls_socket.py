@@ -147,6 +147,9 @@ class TlsSocket:
         if (level, option) != (socket.SOL_SOCKET, socket.SO_RCVLOWAT):  # it would count encrypted bytes
             self._connection.setsockopt(level, option, value)
 
+    def getsockopt(self, level: int, option: int, length: int) -> bytes:
+        return self._connection.getsockopt(level, option, length)
+
     def setblocking(self, blocking: bool) -> None:
         self._connection.setblocking(blocking)
 
@@ -158,6 +161,9 @@ class TlsSocket:
 
     def fileno(self) -> int:
         return self._connection.fileno()
+
+    def getsockname(self) -> Any:
+        return self._connection.getsockname()
 
     def getpeername(self) -> Any:
         return self._connection.getpeername()

@@ -153,7 +153,9 @@ class FrameLink:
         self._quiet_looks = 0
         watching = asyncio.create_task(self._watch(), name=f"peer-{self._node}-watch")
         loop.add_reader(connection.fileno(), self._read, connection)
-        sender = FrameSender(connection, room=self._wake, broken=self._end) if self._channel is Channel.BULK else None
+        sender = None
+        if self._channel is Channel.BULK:
+            sender = FrameSender(self._security.bulk(connection), room=self._wake, broken=self._end)
         try:
             if sender is None:
                 await self._pump(lambda parts: self._write(connection, parts))

@@ -67,7 +67,7 @@ class FrameListener:
         self.incoming = incoming
         self.options = options
         self.dropped = dropped
-        self._security = security
+        self.security = security
         self._securing: dict[asyncio.Task[None], None] = {}
         """Connections whose two ends do not trust each other yet. Oldest first."""
         self.receiver: Receiver | None = None
@@ -127,7 +127,7 @@ class FrameListener:
     async def _secure(self, taken: socket.socket) -> None:
         try:
             async with asyncio.timeout(self.options.introduce_ms / 1000):
-                secured = await self._security.accepted(taken)
+                secured = await self.security.accepted(taken)
         except OSError:  # a time-out, too
             self.dropped["connection_not_secured"] += 1
             RESERVE.refill()
@@ -282,7 +282,7 @@ class Connection:
         if hello.channel is Channel.BULK and not self._closed:
             self._read(False)
             self._bulk = FrameReader(
-                self._socket,
+                listener.security.bulk(self._socket),
                 f"bulk {hello.origin.node} to {hello.to_node}",
                 incarnation=hello.origin.incarnation,
                 bytes_max=listener.options.message_bytes_max,

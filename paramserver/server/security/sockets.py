@@ -12,7 +12,7 @@ import socket
 import ssl
 import time
 
-from paramserver.wire import tls, tls_problems, tls_socket
+from paramserver.wire import flow, tls, tls_problems, tls_socket
 
 log = logging.getLogger("paramserver")
 
@@ -50,6 +50,9 @@ class SocketSecurity:
         if self.certificates is None:
             return connection
         return await self._secured(connection, f"the client at {_other(connection)}", None)
+
+    def bulk(self, connection: socket.socket) -> socket.socket:
+        return flow.controlled(connection, flow.REPLICATION_BYTES)
 
     async def report(self, address: str) -> None:
         if problem := await asyncio.to_thread(self._explain, address):

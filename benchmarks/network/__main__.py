@@ -1,0 +1,63 @@
+"""Measures step time on rate-limited links, compared with gloo's all-reduce and with plain TCP.
+
+Needs root on Linux, iproute2, nftables and PyTorch, and takes about nine minutes. Exits with 2 if something is missing,
+and with 1 if a worker received wrong weights.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+from benchmarks.common.machine import machine, versions
+from benchmarks.common.results import save
+from benchmarks.network import disturbances, steps
+from benchmarks.peers.environment import Unavailable, version
+from paramserver.lab.errors import LabError
+from paramserver.lab.hosts import unavailable
+
+PARTS = {**steps.PARTS, "disturbances": disturbances.measure}
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.network", description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), help="measure only these parts")
+    parser.add_argument("--out", help="the JSON file to write; parts that are not measured keep their results in it")
+    options = parser.parse_args(arguments)
+    if (problem := unavailable()) is not None:
+        print(f"This benchmark cannot run here: {problem}.", file=sys.stderr)
+        return 2
+    try:
+        torch = version("torch", "torch")
+    except Unavailable as remedy:
+        print(f"This benchmark needs PyTorch for gloo: run `{remedy}`.", file=sys.stderr)
+        return 2
+    kept = json.loads(Path(options.out).read_text())["parts"] if options.out and Path(options.out).exists() else {}
+    result: dict[str, Any] = {
+        "command": parser.prog,
+        "machine": machine(),
+        "versions": versions(),
+        "peers": {"torch": torch},
+        "congestion": Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip(),
+        "parts": kept,
+    }
+    for name in options.only:
+        try:
+            rows = result["parts"][name] = PARTS[name]()
+        except LabError as error:
+            print(f"Part {name} failed: {error}", file=sys.stderr)
+            return 2
+        print(*map(json.dumps, rows), sep="\n", flush=True)
+        if not all(row.get("exact", True) for row in rows):
+            print(f"In part {name}, a worker received wrong weights.", file=sys.stderr)
+            return 1
+        if options.out:
+            save(result, options.out)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,142 @@
+"""Shares a host's link among the connections that carry blocks (docs/internals/flow-control.md).
+
+Left alone, TCP connections fill the queue in front of a link, lose packets, and advance unevenly. Here each receiver
+limits its TCP window to what the path holds plus a fixed allowance. Only the allowances wait in the queue, so it stays
+short, and connections share the link in proportion to them, whatever its rate is.
+
+Invariants: no byte on the connection changes, so the other end needs no support (N1 window-only); a connection within
+one host, or with a long round trip, is left alone. Must not know: frames, who the other end is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import socket
+import struct
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any, cast
+
+ENVIRONMENT = "PARAMSERVER_FLOW_CONTROL"
+LANE_BYTES = 32 << 10
+"""The allowance of a connection between a worker and a server."""
+REPLICATION_BYTES = 128 << 10
+"""The allowance of a connection between servers. It is larger because every worker waits for a replicated block."""
+NEAR_S = 0.002
+"""The longest round trip of a local network. On longer paths, TCP's own control is better than a fixed allowance."""
+SLACK_S = 0.002
+"""Added to the round trip, for network cards and kernels that handle packets in batches."""
+SLOW_SAMPLES = 3
+"""So many in a row, at less than a third of the usual rate, suggest other traffic."""
+BOOST_MAX = 16
+"""An allowance grows at most this many times to compete with other traffic."""
+WINDOW_BYTES_MAX = 1 << 30
+SAMPLE_BYTES = 32 << 10
+"""Fewer bytes do not show a rate."""
+SAMPLE_WINDOWS = 8
+"""The rate is measured over this many windows."""
+_TCP_INFO = struct.Struct("=128xQ12xI")
+"""`tcpi_bytes_received` and `tcpi_min_rtt` of Linux's `struct tcp_info`."""
+
+
+class Window:
+    """The receive window of one connection, calculated from the rates at which bytes arrive."""
+
+    def __init__(self, allowance: int) -> None:
+        self._allowance = allowance
+        self._path_bytes = 0
+        self._boost = 1.0
+        self._slow_samples = 0
+        self._usual_bytes_per_s = 0.0
+        """A running median of the rate."""
+
+    @property
+    def size(self) -> int:
+        return min(int(self._boost * self._allowance) + self._path_bytes, WINDOW_BYTES_MAX)
+
+    @property
+    def sample_bytes(self) -> int:
+        """How much to receive before the next `update`."""
+        return SAMPLE_WINDOWS * (self._allowance + self._path_bytes)
+
+    def update(self, bytes_per_s: float, round_trip_s: float) -> None:
+        """While the link has room, the window at least doubles."""
+        self._path_bytes = int(bytes_per_s * (2 * round_trip_s + SLACK_S))
+        # It starts low, because the first connection to send has the link to itself.
+        usual = self._usual_bytes_per_s or bytes_per_s / 4
+        # Other programs' traffic may fill the queue. A fixed allowance would then get almost none of the link.
+        self._slow_samples = self._slow_samples + 1 if bytes_per_s < usual / 3 else 0
+        if self._slow_samples >= SLOW_SAMPLES or (self._boost > 1 and bytes_per_s < usual / 2):
+            self._boost = min(2 * self._boost, BOOST_MAX)
+        else:
+            self._boost = max(0.8 * self._boost, 1)
+        if self._boost in (1, BOOST_MAX):  # Either nothing competes, or competing does not help: the link is slower.
+            usual *= 1.1 if bytes_per_s > usual else 1 / 1.1
+        self._usual_bytes_per_s = usual
+
+
+def controlled(connection: socket.socket, allowance: int) -> socket.socket:
+    """The connection to use in place of this blocking one. It is the same one if there is nothing to control."""
+    if sys.platform != "linux" or os.environ.get(ENVIRONMENT) == "off":
+        return connection
+    try:
+        here, there = connection.getsockname()[0], connection.getpeername()[0]
+        if here == there or ipaddress.ip_address(there.removeprefix("::ffff:")).is_loopback:
+            return connection
+        return cast(socket.socket, ControlledSocket(connection, allowance))
+    except (OSError, IndexError, struct.error):  # It has ended or is not TCP, or the kernel lacks these options.
+        return connection
+
+
+class ControlledSocket:
+    """One thread may call `sendmsg` while another calls `recv_into`. All else is left to the real socket."""
+
+    def __init__(self, connection: socket.socket, allowance: int) -> None:
+        self._connection = connection
+        self._window = Window(allowance)
+        self._uses_bbr = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"bbr")
+        self._limit(self._path()[1])
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+    def _path(self) -> tuple[int, float]:
+        """The bytes that have arrived so far, and the shortest round trip in seconds."""
+        info = self._connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        received, round_trip_us = _TCP_INFO.unpack(info)
+        return received, round_trip_us / 1e6
+
+    def _limit(self, round_trip_s: float) -> None:
+        """Repeated even if nothing has changed, because the kernel raises the limit whenever it enlarges its buffer."""
+        size = self._window.size if round_trip_s <= NEAR_S else WINDOW_BYTES_MAX
+        self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP, size)
+
+    def recv_into(self, buffer: memoryview, nbytes: int = 0, flags: int = 0) -> int:
+        """May return fewer bytes than `MSG_WAITALL` asks for."""
+        if len(buffer) < SAMPLE_BYTES:
+            return self._connection.recv_into(buffer, nbytes, flags)
+        before, began_s = self._path()[0], time.perf_counter()
+        count = self._connection.recv_into(buffer[: min(nbytes or len(buffer), self._window.sample_bytes)], 0, flags)
+        after, round_trip_s = self._path()
+        # What arrived, not what was read: bytes that had waited in the kernel would look like a very fast link.
+        if after - before >= SAMPLE_BYTES:
+            self._window.update((after - before) / (time.perf_counter() - began_s), round_trip_s)
+        self._limit(round_trip_s)
+        return count
+
+    def sendmsg(self, buffers: Sequence[memoryview]) -> int:
+        if self._uses_bbr and self._path()[1] <= NEAR_S:
+            self._leave_bbr()
+        return self._connection.sendmsg(buffers)
+
+    def _leave_bbr(self) -> None:
+        """BBR sends at the rate that it measured earlier, and so does not use the room that other connections leave.
+        Any loss-based control fills the receiver's window. Linux lets every user choose Reno."""
+        self._uses_bbr = False
+        for name in (b"cubic", b"reno"):
+            with contextlib.suppress(OSError):
+                self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
+                return
