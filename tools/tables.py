@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, recovery, report
+from benchmarks import export, gallery, kernels, recovery, report
 from benchmarks.commits import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
@@ -40,6 +40,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "recovery": lambda: recovery.table(stored("recovery")),
     "commit": lambda: commits.table(stored("commit")),
     "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),
+    "push-pull-adamw": lambda: push_pull.table(stored("push_pull-adamw")),
+    "kernels": lambda: kernels.table(stored("kernels")),
     "push-pull-peers": lambda: push_pull.peers(stored("push_pull-figures")),
     "push-pull-tls": lambda: push_pull.table(stored("push_pull-tls")),
     "push-pull-stalls": lambda: push_pull.table(stored("push_pull-stalls")),
