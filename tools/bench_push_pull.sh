@@ -21,7 +21,7 @@ suite memory "$@"
 suite sweep --peers torch-rpc "$@"
 echo "== adamw" >&2
 .venv/bin/python -m benchmarks.push_pull --optimizer adamw --workers 4 --peers torch-rpc,torch-rpc-fused --no-against-one \
-    --warm-up-mb 2560 --out "$out/push_pull-adamw.json" "$@" >/dev/null || status=1
+    --warm-up-mb 2560 --out "$out/push_pull-optimizer.json" "$@" >/dev/null || status=1
 .venv/bin/python -m benchmarks.kernels --out "$out/kernels.json" >/dev/null || status=1
 echo "== terms" >&2
 .venv/bin/python -m benchmarks.terms --out "$out/terms.json" >/dev/null || status=1

@@ -40,7 +40,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "recovery": lambda: recovery.table(stored("recovery")),
     "commit": lambda: commits.table(stored("commit")),
     "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),
-    "push-pull-adamw": lambda: push_pull.table(stored("push_pull-adamw")),
+    "push-pull-optimizer": lambda: push_pull.table(stored("push_pull-optimizer")),
     "kernels": lambda: kernels.table(stored("kernels")),
     "push-pull-peers": lambda: push_pull.peers(stored("push_pull-figures")),
     "push-pull-tls": lambda: push_pull.table(stored("push_pull-tls")),
