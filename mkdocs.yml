@@ -136,6 +136,7 @@ nav:
           - reference/errors.md
       - reference/commands.md
       - operate/limits.md
+      - operate/kernels.md
       - glossary.md
       - repository/CHANGELOG.md
   - Internals:
