@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Sequence
 
 from paramserver.consensus.transport.codec import carried_bytes
 from paramserver.consensus.transport.interface import Envelope
@@ -26,12 +26,16 @@ class SendQueue:
         self._waiting: deque[tuple[Envelope, int]] = deque()
         self._bytes = 0
         self._wake = asyncio.Event()
+        self.bypass: Callable[[Envelope], bool] | None = None
+        """Set while the sender is idle. It may send a single envelope immediately, and then returns True."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def put(self, envelopes: Iterable[Envelope]) -> int:
+    def put(self, envelopes: Sequence[Envelope]) -> int:
         """Queue them; returns how many were dropped because the queue is full."""
+        if self.bypass is not None and len(envelopes) == 1 and not self._waiting and self.bypass(envelopes[0]):
+            return 0
         lost = 0
         for envelope in envelopes:
             size = ENVELOPE_BYTES + len(envelope.note) + carried_bytes(envelope.message)

@@ -2,6 +2,7 @@
 introductions."""
 
 import asyncio
+import socket
 import threading
 from collections.abc import Sequence
 
@@ -81,7 +82,30 @@ def test_what_is_queued_at_once_shares_frames(monkeypatch: pytest.MonkeyPatch) -
             for number in range(200):
                 one.transport.send(2, Channel.CONTROL, [beat(number)])
             await until(lambda: len(two.inbox.envelopes) == 200)
-            assert frames == [200]
+            assert frames[-1] > 1 and len(frames) < 20, "only a message to an idle connection is sent alone"
+
+    asyncio.run(main())
+
+
+def test_frames_that_bypass_the_queue_keep_their_order_when_the_socket_takes_a_part(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    write_now, bypassed = link._write_now, []
+
+    def a_part(connection: socket.socket, parts: list[memoryview]) -> list[memoryview]:
+        bypassed.append(len(parts))
+        return [*write_now(connection, [parts[0][:5]]), parts[0][5:]]
+
+    monkeypatch.setattr(link, "_write_now", a_part)
+    monkeypatch.setattr(link, "BURST_S", 0.0)
+
+    async def main() -> None:
+        async with ends(2) as (one, two):
+            for first in range(0, 30, 3):
+                for number in range(first, first + 3):
+                    one.transport.send(2, Channel.CONTROL, [beat(number)])
+                await until(lambda first=first: two.inbox.rounds() == list(range(first + 3)))  # type: ignore[misc]
+            assert len(bypassed) >= 9
 
     asyncio.run(main())
 
@@ -203,7 +227,7 @@ def test_a_bulk_connection_that_a_defect_ends_comes_back_and_is_told_of_once(
     async def main() -> None:
         async with ends(2) as (one, two):
             for number in range(1, 4):
-                await until(lambda: one.transport.connected == {2})
+                await until(lambda number=number: one.transport.dropped["bulk_broken"] == number - 1)  # type: ignore[misc]
                 one.transport.send(2, Channel.BULK, [append(number)])
                 await until(lambda number=number: len(calls) == number)  # type: ignore[misc]
             await until(lambda: len(two.inbox.envelopes) == 1)
