@@ -300,7 +300,7 @@ def test_entries_that_were_still_on_their_way_prove_nothing() -> None:
     host.append(entry(1, 2), after=(1, 1), sender=1)
     host.persist()
     assert only(VoteResponse, ask(host, sender=2, term=2, pre=True)).granted
-    assert of(VoteRequest, host.tick(20)) == []
+    assert of(VoteRequest, host.tick(40)) == []
     assert {one.pre for one in of(VoteRequest, host.tick(10))} == {True}
     # Entries go on being taken, and campaigning waits until they end.
     answers = host.append(entry(1, 3), after=(1, 2), sender=1) + host.persist()
@@ -375,6 +375,46 @@ def test_split_vote_among_connected_voters_waits_for_the_timeout() -> None:
     grant(host, 3, pre=False, granted=False)
     assert host.role is Role.CANDIDATE
     assert of(VoteRequest, host.tick(200)) == []
+
+
+def hurried(replica: int) -> Host:
+    """A follower that has lost its leader, replica 1, and has begun its pre-vote."""
+    host = follower(1, term=1, replica=replica)
+    host.heartbeat(sender=1)
+    host.core.connection(1, closed=True)
+    host.drain()
+    host.tick(30)
+    assert host.role is Role.PRE_CANDIDATE
+    return host
+
+
+def test_a_hurried_candidate_does_not_help_a_rival_to_depose_it() -> None:
+    host = hurried(2)
+    grant(host, 3, pre=True)
+    host.persist()
+    assert not only(VoteResponse, ask(host, sender=3, term=3, pre=True, last=(1, 1))).granted
+    grant(host, 3, pre=False, granted=False)
+    assert only(VoteResponse, ask(host, sender=3, term=3, pre=True, last=(1, 1))).granted
+
+
+def test_of_two_hurried_campaigns_the_preferred_one_continues() -> None:
+    second, third = hurried(2), hurried(3)
+    for host, rival in ((second, 3), (third, 2)):
+        assert only(VoteResponse, ask(host, sender=rival, term=2, pre=True, last=(1, 1))).granted
+        grant(host, rival, pre=True)
+    assert (second.role, third.role) == (Role.CANDIDATE, Role.FOLLOWER)
+    assert of(VoteRequest, third.tick(50)) != [], "it campaigns again if the other does not follow up"
+
+
+def test_a_voter_whose_log_grew_after_its_pre_vote_campaigns_soon() -> None:
+    host = follower(1, term=1, replica=3)
+    host.heartbeat(sender=1)
+    host.core.connection(1, closed=True)
+    assert only(VoteResponse, ask(host, sender=2, term=2, pre=True, last=(1, 1))).granted
+    host.append(entry(1, 2), after=(1, 1), sender=1)
+    ask(host, sender=2, term=2, last=(1, 1))
+    assert not only(VoteResponse, host.persist()).granted
+    assert {one.term for one in of(VoteRequest, host.tick(50))} == {3}
 
 
 def test_hint_elects_within_a_blink() -> None:
