@@ -41,7 +41,7 @@ class RaftConfig:
     announce_ms: int = 0
     """A peer to which no entries are sent is told of a commit after this long, at the next tick. 0: at once, which
     costs two more messages for each commit and peer while few commands are in flight. Heartbeats carry the commit
-    index, too."""
+    index, too. After a stream of entries the wait is longer (`replication.STREAK`)."""
     nudge_ms: int = 150
     """When a peer has not answered for this long, the leader sends an empty request after the last entry it sent, to
     learn whether the entries arrived."""

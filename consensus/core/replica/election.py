@@ -33,6 +33,7 @@ class Election(ABC):
         "_elapsed_ms",
         "_leadership_confirmed",
         "_lost",
+        "_lost_term",
         "_may_lead",
         "_on_role",
         "_random",
@@ -70,6 +71,8 @@ class Election(ABC):
         """Peers whose control connection is closed."""
         self._lost: ReplicaId = 0
         """The leader whose connection closed and which has not proved since that it lives; 0: none."""
+        self._lost_term = 0
+        """The term in which `_lost` led."""
         self._silence_ms = 0
         """Time since the last message of the leader."""
         self._restart_timer()
@@ -145,7 +148,7 @@ class Election(ABC):
         state = self._state
         if state.role is not Role.FOLLOWER or state.leader != replica:
             return
-        self._lost = replica
+        self._lost, self._lost_term = replica, state.term
         self._hurry(self._hint_ms(replica))
 
     def disconnected(self, replica: ReplicaId) -> bool:
@@ -156,6 +159,10 @@ class Election(ABC):
         """How long to wait for voters that are preferred to this one. The lost leader won't campaign, so it is not
         waited for."""
         return self._state.membership.place(without=lost) * self._state.config.hint_delay_ms
+
+    def _hurried(self) -> bool:
+        """Whether campaigns follow the short delays of a closed connection, so that several may overlap."""
+        return self._lost in self._closed and self._silence_ms < self._state.config.election_timeout_ms
 
     def _hurry(self, delay_ms: int) -> None:
         self._deadline_ms = min(self._deadline_ms, self._elapsed_ms + delay_ms)
@@ -173,13 +180,17 @@ class Election(ABC):
 
     def become_follower(self, term: int, leader: ReplicaId) -> None:
         state = self._state
-        if term > state.term:
+        later = term > state.term
+        if later:
             state.term = term
             state.vote = 0
         state.role = Role.FOLLOWER
         state.leader = leader
         self._silence_ms = 0
         self._restart_timer()
+        if later and not leader and self._hurried():
+            # The candidate may lack an entry that came late from the lost leader. A vote for it restarts the timer.
+            self._deadline_ms = min(self._deadline_ms, self._state.config.hint_delay_ms + self._hint_ms(self._lost))
         self._on_role()
 
     def campaign(self) -> None:
@@ -322,9 +333,34 @@ class Election(ABC):
     # --- being asked ------------------------------------------------------------------------------------------------
 
     def handle_pre_vote_request(self, request: VoteRequest) -> None:
-        free = request.term > self._state.term and not self.protects_leader()
+        free = request.term > self._state.term and not self.protects_leader() and not self._protects_candidate(request)
         granted = free and self._remembers() and self._supports(request)
+        if granted and self._hurried():
+            self._give_way(request)
         self._answer(request, granted=granted)
+
+    def _protects_candidate(self, request: VoteRequest) -> bool:
+        """Whether the election that this replica has just voted in may still be won. A hurried rival would depose the
+        winner, and then lose for lack of the winner's first entry."""
+        state = self._state
+        if not self._hurried() or state.term == self._lost_term:
+            return False
+        if state.vote == state.me:
+            return state.role is Role.CANDIDATE
+        return state.vote not in (0, request.sender) and state.vote not in self._closed
+
+    def _give_way(self, request: VoteRequest) -> None:
+        """Leave the sender time to win, instead of splitting the vote. Of two replicas that ask at the same time, the
+        one with the later log continues, or else the preferred one."""
+        state = self._state
+        pause_ms = self._elapsed_ms + 2 * state.config.hint_delay_ms
+        self._deadline_ms = max(self._deadline_ms, pause_ms)
+        order = [voter for voter in state.membership.voters if voter in (state.me, request.sender)]
+        theirs = (request.last_term, request.last_index, order[:1] == [request.sender])
+        if state.role is Role.PRE_CANDIDATE and theirs > (state.log.last_term, state.log.last_index, False):
+            state.role = Role.FOLLOWER
+            self._deadline_ms = pause_ms
+            self._on_role()
 
     def _up_to_date(self, request: VoteRequest) -> bool:
         """Whether the candidate's log is at least as up to date as this one: the last terms are compared first, then

@@ -27,6 +27,7 @@ class Progress:
     __slots__ = (
         "answered",
         "beat_index",
+        "carried",
         "commit_sent",
         "contact",
         "doubted_round",
@@ -107,6 +108,8 @@ class Progress:
         self.commit_sent = 0
         self.untold_ms = 0
         """How long there has been a commit that it was not told of."""
+        self.carried = 0
+        """Commits in a row that new entries carried to it, so that they needed no announcement."""
 
     def wait_for_snapshot(self) -> None:
         self.state = ProgressState.SNAPSHOT

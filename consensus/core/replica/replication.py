@@ -33,6 +33,11 @@ from paramserver.consensus.core.replica.log import payload_bytes
 from paramserver.consensus.core.replica.progress import Progress, ProgressState
 from paramserver.consensus.core.replica.state import ReplicaState
 
+STREAK = 3
+STREAK_ANNOUNCE_MS = 25
+"""After STREAK commits in a row were carried by new entries, an announcement waits this much longer: the next entries
+evidently do not wait for the followers, and an announcement costs almost as much as a small entry."""
+
 
 class Replication:
     __slots__ = (
@@ -198,7 +203,8 @@ class Replication:
             progress.untold_ms = 0
             return
         progress.untold_ms += elapsed_ms
-        if progress.untold_ms >= self._state.config.announce_ms:
+        if progress.untold_ms >= self._state.config.announce_ms + STREAK_ANNOUNCE_MS * (progress.carried >= STREAK):
+            progress.carried = 0
             self._request(progress, progress.next_index - 1, ())
 
     def _untold(self, progress: Progress) -> bool:
@@ -371,6 +377,9 @@ class Replication:
             self._request(progress, progress.next_index - 1, entries)
             return
         last = log.last_index
+        if progress.next_index <= last and self._untold(progress):
+            progress.carried += 1
+            progress.untold_ms = 0
         while progress.next_index <= last:
             stored = progress.next_index <= log.unloaded
             bytes_max = config.inflight_stored_bytes_max if stored else config.inflight_bytes_max

@@ -11,17 +11,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.descriptors import RESERVE
 from paramserver.consensus.transport.addresses import split
 from paramserver.consensus.transport.codec import encode
 from paramserver.consensus.transport.errors import BadFrame
-from paramserver.consensus.transport.interface import Channel
+from paramserver.consensus.transport.interface import Channel, Envelope
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.queues import SendQueue
 from paramserver.consensus.transport.security import Security
@@ -33,6 +34,11 @@ WRITE_BYTES = 1 << 20
 """Most bytes given to the kernel at once, because the event loop waits meanwhile."""
 PIECES_MAX = 64
 READ_BYTES = 4096
+BURST_S = 0.001
+"""A message that follows the previous one within this time is queued, so that a burst is joined into few frames."""
+
+WriteNow: TypeAlias = Callable[[list[memoryview]], list[memoryview]]
+"""Sends as much of a frame as it can without waiting, and returns the rest."""
 
 
 class ConnectionEnded(ConnectionError):
@@ -71,6 +77,9 @@ class FrameLink:
         self._turn_bytes = 0
         self._quiet_looks = 0
         self._waiter: asyncio.Future[None] | None = None
+        self._sent_s = 0.0
+        self._unsent: list[memoryview] = []
+        """The rest of a frame that bypassed the queue."""
 
     async def run(self) -> None:
         """Dial and serve, again and again, until cancelled."""
@@ -151,6 +160,7 @@ class FrameLink:
         loop = asyncio.get_running_loop()
         self._lost = self._beat_due = False
         self._quiet_looks = 0
+        self._unsent = []
         watching = asyncio.create_task(self._watch(), name=f"peer-{self._node}-watch")
         loop.add_reader(connection.fileno(), self._read, connection)
         sender = None
@@ -158,9 +168,9 @@ class FrameLink:
             sender = FrameSender(self._security.bulk(connection), room=self._wake, broken=self._end)
         try:
             if sender is None:
-                await self._pump(lambda parts: self._write(connection, parts))
+                await self._pump(lambda parts: self._write(connection, parts), partial(_write_now, connection))
             else:
-                await self._pump(lambda parts: self._hand(sender, parts))
+                await self._pump(lambda parts: self._hand(sender, parts), partial(_hand_now, sender))
         finally:
             watching.cancel()
             loop.remove_reader(connection.fileno())
@@ -171,17 +181,44 @@ class FrameLink:
             else:
                 sender.close()
 
-    async def _pump(self, write: Callable[[list[memoryview]], Awaitable[None]]) -> None:
+    async def _pump(self, write: Callable[[list[memoryview]], Awaitable[None]], write_now: WriteNow) -> None:
         options, queue = self._options, self._queue
+        bypass = partial(self._bypass, write_now)
         while not self._lost:
+            if self._unsent:
+                await write(self._unsent)
+                self._unsent = []
+                continue
             batch = queue.take(envelopes_max=options.frame_envelopes_max, bytes_max=options.frame_bytes_max)
             if batch:
                 await write(wire.frame_parts(*encode(batch)))
+                self._sent_s = time.monotonic()
             elif self._beat_due:
                 self._beat_due = False
                 await write([memoryview(wire.beat())])
             else:
-                await queue.wait()
+                queue.bypass = bypass
+                try:
+                    await queue.wait()
+                finally:
+                    queue.bypass = None
+
+    def _bypass(self, write_now: WriteNow, envelope: Envelope) -> bool:
+        """Send on an idle connection without waking `_pump`, which costs as much as the sending. False: queue it."""
+        now_s = time.monotonic()
+        if self._unsent or self._lost or now_s - self._sent_s < BURST_S:
+            return False
+        try:
+            parts = wire.frame_parts(*encode((envelope,)))
+        except Exception as error:
+            self._failed(error)
+            self._end()
+            return True
+        self._sent_s = now_s
+        self._unsent = write_now(parts)
+        if self._unsent:
+            self._queue.wake()
+        return True
 
     async def _hand(self, sender: FrameSender, parts: list[memoryview]) -> None:
         """Pass a frame to the thread for bulk; returns when that can take another one."""
@@ -264,6 +301,23 @@ class FrameLink:
         self._lost = True
         self._queue.wake()
         self._wake()
+
+
+def _write_now(connection: socket.socket, parts: list[memoryview]) -> list[memoryview]:
+    if len(parts) > 1:
+        return parts
+    try:
+        sent = connection.sendmsg(parts)
+    except OSError:
+        return parts  # `_pump` waits for room, or meets the error again.
+    return [parts[0][sent:]] if sent < len(parts[0]) else []
+
+
+def _hand_now(sender: FrameSender, parts: list[memoryview]) -> list[memoryview]:
+    if sender.full():
+        return parts
+    sender.send(parts)
+    return []
 
 
 async def _connected(connection: socket.socket, address: tuple[Any, ...]) -> socket.socket:

@@ -308,6 +308,26 @@ def test_a_commit_waits_for_the_next_entries_or_for_its_time_to_be_told() -> Non
     assert of(AppendRequest, host.tick(20)) == []
 
 
+def test_a_stream_of_entries_carries_its_commits_and_the_last_is_announced_later() -> None:
+    host = replicating(1, config=RaftConfig(announce_ms=1))
+
+    def commit() -> None:
+        (request,) = of(AppendRequest, host.propose(b"a"), to=2)
+        host.persist()
+        host.match(2, request.entries[-1].index)
+
+    for _ in range(4):
+        commit()
+    for _ in range(5):
+        assert of(AppendRequest, host.tick(20), to=2) == []
+        commit()
+    assert len(of(AppendRequest, host.tick(30), to=2)) == 1
+    # A client that reads from a follower before it continues is not delayed a second time.
+    for _ in range(5):
+        commit()
+        assert len(of(AppendRequest, host.tick(10), to=2)) == 1
+
+
 def beats(host: Host) -> set[int]:
     """Who gets a heartbeat when the next one is due."""
     return {one.to for one in of(Heartbeat, host.tick(host.config.heartbeat_ms))}
