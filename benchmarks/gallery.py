@@ -73,9 +73,11 @@ EXAMPLES = (
     Example("ensemble", "Four models on one cluster, combined by voting, weighted averaging and stacking.", 4, "demo"),
     Example("maddpg", "Multi-agent DDPG with asynchronous updates and shared target networks.", 2, "lab",
             result="result"),
+    Example("mapreduce_stats", "Exactly-once statistics over sharded files in a [table](guide/tables.md), with a "
+            "worker killed midway.", 4, result="result"),
 )  # fmt: skip
 BY_NAME = {one.name: one for one in EXAMPLES}
-SEEDED = ("federated", "federated --server adam", "ensemble", "maddpg")
+SEEDED = ("federated", "federated --server adam", "ensemble", "maddpg", "mapreduce_stats")
 
 
 def run(example: Example) -> dict[str, Any]:

@@ -25,14 +25,13 @@ def cluster():
 
 @pytest.fixture
 def run(cluster, tmp_path):
-    def run(name, workers, progress, *arguments, also=lambda output: None):
+    def run(name, workers, progress, *arguments):
         """Return the named numbers of the result, and the output."""
         script = shutil.copy(EXAMPLES / f"{name}.py", tmp_path)
         command = [sys.executable, "-m", "paramserver", "launch", "-n", str(workers), "--servers", cluster.endpoints]
         command += ["--", "env", "-C", str(tmp_path), sys.executable, script, *arguments]
         job = cluster.start_child(name, command, {"PYTHONPATH": str(EXAMPLES.parent), "OMP_NUM_THREADS": "1"})
         wait_for(lambda: progress in job.output() or not job.running, f"progress of {name}", PATIENT_S)
-        also(job.output())
         cluster.kill(victim := cluster.leader_of(1))
         wait_for(lambda: not job.running, f"the end of {name}", PATIENT_S)
         cluster.restart(victim)
@@ -61,3 +60,9 @@ def test_maddpg_beats_a_random_policy(run, tmp_path):
     result, _ = run("maddpg", 2, "step 0/", "--steps", "500")
     assert result["return"] > result["random policy"] + 4
     assert (tmp_path / "maddpg.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_map_reduce_counts_every_line_once(run):
+    result, output = run("mapreduce_stats", 3, "step 1/")
+    assert (result["lines"], result["differences from one process"]) == (80_000, 0)
+    assert "killing this worker" in output

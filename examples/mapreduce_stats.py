@@ -1,0 +1,118 @@
+"""Exactly-once counts, means and standard deviations per item over sharded CSV files, in an embedding table.
+
+    paramserver launch -n 4 --local-servers stats -- python mapreduce_stats.py [FILE ...]
+
+Each file has the integer columns `item` and `value`. In each step every worker maps one file to rows, which the servers
+add up. Without files, the example generates some, and one worker kills itself in the middle of a step. At the end, the
+first worker compares the table with a count in a single process.
+"""
+
+import argparse
+import csv
+import hashlib
+import math
+import os
+import signal
+import sys
+from pathlib import Path
+
+import numpy as np
+
+import paramserver
+
+Totals = dict[int, tuple[int, int, int]]  # item -> count, sum, sum of squares
+VALUE_BITS, ITEMS_MAX, COUNT_MAX, GENERATED_FILES = 24, 1_000_000, 2**24, 40
+# Tables hold float32, which counts exactly up to 2^24. So each bit of a value and of its square gets its own column.
+WIDTHS = (1, VALUE_BITS, 2 * VALUE_BITS)
+
+
+def generate(path: Path, seed: list[int]) -> None:
+    random = np.random.default_rng(seed)
+    items = random.zipf(1.3, 2000)
+    lines = np.column_stack([items, random.poisson(1000 * (1 + items % 7))])
+    path.parent.mkdir(exist_ok=True)
+    np.savetxt(path, lines, "%d", ",", header="item,value", comments="")
+
+
+def read(path: Path) -> np.ndarray:
+    """Return one (item, value) per line."""
+    try:
+        with path.open(newline="", encoding="utf-8-sig") as file:
+            lines = [(int(line["item"]), int(line["value"])) for line in csv.DictReader(file)]
+        pairs = np.array(lines, np.int64).reshape(-1, 2)
+    except (OSError, KeyError, TypeError, ValueError, OverflowError, csv.Error) as error:
+        sys.exit(f"{path}: expected a UTF-8 file with the comma-separated integer columns item and value: {error!r}")
+    if np.any(pairs[:, 1] >> VALUE_BITS):
+        sys.exit(f"{path}: expected values from 0 to {2**VALUE_BITS - 1}")
+    return pairs
+
+
+def to_rows(values: np.ndarray) -> np.ndarray:
+    terms = (np.ones_like(values), values, values**2)
+    bits = [(term[:, None] >> np.arange(width)) & 1 for term, width in zip(terms, WIDTHS, strict=True)]
+    return np.hstack(bits).astype(np.float32)
+
+
+def from_rows(keys: np.ndarray, rows: np.ndarray) -> Totals:
+    if rows.max(initial=0) >= COUNT_MAX:
+        sys.exit(f"an item occurs {COUNT_MAX} times or more, which float32 cannot count")
+    columns = np.split(rows.astype(np.int64).astype(object), np.cumsum(WIDTHS)[:-1], axis=1)
+    totals = [bits @ [1 << bit for bit in range(bits.shape[1])] for bits in columns]
+    return dict(zip(keys.tolist(), zip(*totals, strict=True), strict=True))
+
+
+def in_one_process(files: list[Path]) -> Totals:
+    totals: Totals = {}
+    for item, value in (pair for path in files for pair in read(path).tolist()):
+        count, total, squares = totals.get(item, (0, 0, 0))
+        totals[item] = (count + 1, total + value, squares + value**2)
+    return totals
+
+
+def main(files: list[Path], seed: int) -> None:
+    me, workers = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    crash = not files and me == workers - 1 and os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
+    if not files:
+        files = [Path(f"shards/{seed}-{number}.csv") for number in range(GENERATED_FILES)]
+        for number in range(me, len(files), workers):
+            generate(files[number], [seed, number])
+    # A run resumes by its name, so the name identifies the input.
+    name = "stats-" + hashlib.sha256(repr([workers, *files]).encode()).hexdigest()[:8]
+    steps = math.ceil(len(files) / workers)
+
+    with paramserver.connect(timeout=300) as client:
+        # SGD at rate 1 subtracts what is pushed, and the rows start at zero.
+        table = paramserver.table(sum(WIDTHS), paramserver.sgd(1.0), max_rows=ITEMS_MAX, init_scale=0)
+        model = client.model(name, tables={"items": table}, ranks=workers, rank=me, reduction=paramserver.Reduction.SUM)
+        for step in model.steps(steps):  # after a restart, this begins at the first step that is not applied
+            number = step * workers + me
+            items, values = (read(files[number]) if number < len(files) else np.empty((0, 2), np.int64)).T
+            pushed = model.push(rows={"items": (items, -to_rows(values))})
+            if crash and step == steps // 2:
+                print("killing this worker while its push is in flight", flush=True)
+                os.kill(os.getpid(), signal.SIGKILL)
+            pushed.result()
+            if me == 0:
+                print(f"step {step + 1}/{steps}", flush=True)
+        if me != 0:
+            return
+        client.save(name, "totals.npz", weights_only=True)
+
+    with np.load("totals.npz") as saved:
+        totals = from_rows(saved["tables/items/keys"], saved["tables/items/weights"])
+    for item, (count, total, squares) in sorted(totals.items(), key=lambda pair: -pair[1][0])[:5]:
+        deviation = math.sqrt(count * squares - total**2) / count
+        print(f"item {item}: count {count}, mean {total / count:.2f}, standard deviation {deviation:.2f}")
+    expected = in_one_process(files)
+    wrong = sum(totals.get(item) != expected.get(item) for item in totals | expected)
+    lines = sum(count for count, _, _ in totals.values())
+    print(f"result: lines {lines}, items {len(totals)}, differences from one process {wrong}")
+    if wrong:
+        sys.exit(f"the files changed during the run, or they have more than {ITEMS_MAX} items")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("files", nargs="*", type=Path, metavar="FILE")
+    parser.add_argument("--seed", type=int, default=1, help="for the generated files")
+    main(**vars(parser.parse_args()))
