@@ -95,7 +95,7 @@ def main(steps: int, seed: int) -> None:
     me = int(os.environ.get("RANK", "0"))
     with paramserver.connect(timeout=300) as client:
         start = initial(seed)
-        shared = {"mode": paramserver.asp(), "rank": me, "initial": start}
+        shared: dict = {"mode": paramserver.asp(), "rank": me, "initial": start}
         model = client.model(f"maddpg-{seed}", start, optimizer=paramserver.adam(2e-3), **shared)
         # SGD on the gradient (target - weights) is Polyak averaging.
         target = client.model(f"maddpg-{seed}-target", start, optimizer=paramserver.sgd(TARGET_RATE), **shared)
