@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import gallery
-from paramserver.lab.cluster import Cluster
-from paramserver.lab.patience import wait_for
+from paramserver.lab.cluster import Cluster, wait_for
 from tests.process.small import SMALL
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

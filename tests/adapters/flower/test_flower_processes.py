@@ -12,8 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from paramserver.lab.cluster import Cluster
-from paramserver.lab.patience import wait_for
+from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.lab.ports import ReservedPorts
 
 BIN, APP = Path(sys.executable).parent, Path(__file__).parent / "app"
