@@ -141,7 +141,8 @@ class ModelAdmin:
         """Save a checkpoint of one step while training continues.
 
         The file contains the weights, buffers, optimizer state, step, learning rate changes and the ranks' tracked
-        state. All of it is held in this process's memory until it is written. Each model allows one save at a time.
+        state. All of it is held in this process's memory until it is written, except the rows of tables. These pass
+        through temporary files beside `path`, which need as much space again. Each model allows one save at a time.
 
         Args:
             name: The model's name.
@@ -152,7 +153,8 @@ class ModelAdmin:
             progress: Called on another thread with the bytes received and the total, first with 0 when the servers have
                 pinned the version. Updates are skipped while it runs. If it raises, the save ends.
             weights_only: Write only weights and buffers, with tied tensors under all their names, for
-                `load_state_dict(..., strict=True)`. `load` cannot resume from such a file.
+                `load_state_dict(..., strict=True)`. `load` cannot resume from such a file. A table is exported as
+                `tables/NAME/keys` and `tables/NAME/weights`, which `initial_rows` can import.
 
         Returns:
             The path, the saved step and the file's size.
@@ -178,13 +180,13 @@ class ModelAdmin:
     ) -> Future[Saved]:
         if step is not None:
             check_version("step", step)
-        savers = [self._saver()]
+        savers, directory = [self._saver()], Path(os.path.expanduser(path)).parent
 
         async def read(tell: Progress) -> list[Checkpoint]:
             fragments = []
             for model in await models_behind(self._catalogue, name):
                 savers.append(saver := self._saver())
-                saver.weights_only = weights_only
+                saver.weights_only, saver.directory = weights_only, directory
                 fragments.append(await saver.run(model.spec.name, step, tell))
             return fragments
 
@@ -200,6 +202,7 @@ class ModelAdmin:
     ) -> Future[Saved]:
         """Save a version that is pinned already, with the learning rates of `model`."""
         saver = self._saver()
+        saver.directory = Path(os.path.expanduser(path)).parent
 
         async def rates() -> tuple[tuple[int, float], ...]:
             return model.rates

@@ -26,10 +26,15 @@ def program() -> str:
     return found
 
 
-def versions() -> dict[str, str]:
+def server_version() -> str:
     """Raises `Unavailable`."""
     output = subprocess.run([program(), "--version"], capture_output=True, text=True, check=True).stdout
-    return {"redis-server": output.split("v=")[1].split()[0], "redis-py": version("redis", "redis")}
+    return output.split("v=")[1].split()[0]
+
+
+def versions() -> dict[str, str]:
+    """Raises `Unavailable`."""
+    return {"redis-server": server_version(), "redis-py": version("redis", "redis")}
 
 
 def start(

@@ -9,6 +9,7 @@ know: models, clusters.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import secrets
 import zipfile
@@ -22,7 +23,15 @@ import numpy as np
 
 from paramserver.wire.file_names import sibling
 from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, weights_of
+from paramserver.worker.checkpoint.file_arrays import (
+    FileArray,
+    npz_member,
+    open_safetensors,
+    write_npy,
+    write_safetensors,
+)
 from paramserver.worker.checkpoint.runs import packed_all, unpacked_all
+from paramserver.worker.checkpoint.tables import DIGESTS, TABLES
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 SAFETENSORS, NPZ = ".safetensors", ".npz"
@@ -71,10 +80,18 @@ def _kind(path: Path) -> str:
 def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int:
     """Write the file atomically, in place of any that was there. Returns its size in bytes. Raises CheckpointError."""
     weights = {name: values for one in fragments for name, values in weights_of(one).items()}
+    digests: dict[str, str] = {}
+    for table in fragments[0].tables:
+        weights |= table.named(table.columns)
+        digests |= table.named(table.digests)
     arrays, text = (weights, None) if weights_only else packed_all(fragments)
     try:
         with replacing(path) as temporary:
-            if _kind(path) == SAFETENSORS:
+            if _kind(path) == SAFETENSORS and digests:
+                metadata = {"format": "pt", DIGESTS: json.dumps(digests)} if text is None else {TEXT: text}
+                with temporary.open("wb") as file:
+                    write_safetensors(file, arrays, metadata)
+            elif _kind(path) == SAFETENSORS:
                 _write_safetensors(temporary, arrays, text)
             else:
                 _write_npz(temporary, arrays, text)
@@ -163,7 +180,9 @@ def _read_safetensors(path: Path) -> tuple[Arrays, str]:
             text = (file.metadata() or {}).get(TEXT)
             if text is None:
                 raise CheckpointError("not a paramserver checkpoint", _NO_CHECKPOINT)
-            return {name: file.get_tensor(name) for name in file.keys()}, text  # noqa: SIM118
+            names = set(file.keys())
+            arrays: Arrays = {name: file.get_tensor(name) for name in names if not name.startswith(TABLES)}
+            return (arrays if len(arrays) == len(names) else open_safetensors(path)[0] | arrays), text
     except library.SafetensorError as error:
         raise CheckpointError(f"invalid safetensors file: {str(error)[:200]}", "the file is corrupt") from None
     except (TypeError, ValueError, KeyError) as error:
@@ -181,7 +200,10 @@ def _write_npz(path: Path, arrays: Arrays, text: str | None) -> None:
         described = {} if text is None else {_TEXT_MEMBER: np.frombuffer(text.encode(), np.uint8)}
         for name, values in (arrays | described).items():
             with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
-                np.lib.format.write_array(member, values, allow_pickle=False)
+                if isinstance(values, FileArray):
+                    write_npy(member, values)
+                else:
+                    np.lib.format.write_array(member, values, allow_pickle=False)
 
 
 def _read_npz(path: Path) -> tuple[Arrays, str]:
@@ -198,7 +220,9 @@ def _read_npz(path: Path) -> tuple[Arrays, str]:
                 raise CheckpointError("the metadata is not text")
             arrays: Arrays = {}
             for name in names:
-                if name != _TEXT_MEMBER:
+                if name.startswith(TABLES):
+                    arrays[name] = npz_member(archive, f"{name}.npy")
+                elif name != _TEXT_MEMBER:
                     with archive.open(f"{name}.npy") as member:
                         arrays[name] = _array(member)
             return arrays, raw.tobytes().decode()

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeAlias
 
 import numpy as np
@@ -18,7 +19,9 @@ import numpy.typing as npt
 
 from paramserver.wire.frames import NEXT_WEIGHTS_PART
 from paramserver.wire.layout import Flat, Layout
+from paramserver.wire.tables.pages import Page
 from paramserver.worker.checkpoint.contents import Checkpoint, Unfinished
+from paramserver.worker.checkpoint.tables import SavedTable
 from paramserver.worker.cluster.catalogue import Catalogue, Description, LoadGrant
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.rank_values import RankValues
@@ -26,6 +29,7 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.worker.push.initial_values import Sender
+from paramserver.worker.tables.loading import RowLoader
 from paramserver.worker.transport.network import Network
 
 Open: TypeAlias = Callable[[Description, int], Awaitable[Description]]
@@ -98,6 +102,7 @@ class Loader:
     ) -> Description:
         parts: tuple[Flat, ...] = (checkpoint.weights, *checkpoint.slots)
         total, done = 4 * (layout.elements + len(checkpoint.slots) * layout.trained_elements), 0
+        total += sum(table.nbytes for table in checkpoint.tables)
         progress(done, total)
 
         def stored(blocks: int) -> None:
@@ -113,6 +118,17 @@ class Loader:
             await self._sender.send(self._network, self._routes, part, layout)
         if checkpoint.unfinished is not None:
             await self._send_unfinished(grant, checkpoint.unfinished, layout)
+        if checkpoint.tables:
+            loop = asyncio.get_running_loop()
+
+            def pages(table: SavedTable) -> Iterator[Page]:
+                for page in table.pages():
+                    yield page
+                    loop.call_soon_threadsafe(stored, 16 * len(page.hashes) + page.values.nbytes + page.blocks.nbytes)
+
+            rows = {table.spec.name: partial(pages, table) for table in checkpoint.tables}
+            loader = RowLoader(self._network, self._cluster, self._routes, asyncio.to_thread, rows)
+            await loader.load(grant.model, grant.epoch)
         values = RankValues(self._network, self._cluster, self._routes, self._catalogue, grant.model)
         for record in checkpoint.records:
             await values.put(None, record)

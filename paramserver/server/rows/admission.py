@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.server.rows.memory import reserved
+from paramserver.server.rows.state import OldBlocks
 from paramserver.wire.tables.keys import Hashes
 from paramserver.wire.tables.spec import ADMIT_AFTER_MAX, COUNTERS_PER_BLOCK, TableSpec
 
@@ -33,12 +34,14 @@ class AdmissionFilter:
         self.first_block = buckets.start * spec.bucket_blocks
         self.blocks: npt.NDArray[np.uint8] = reserved((len(buckets) * spec.bucket_blocks, COUNTERS_PER_BLOCK), np.uint8)
 
-    def passes(self, hashes: Hashes, counts: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:
-        """Count all distinct keys of a step that have no row. Returns which of them have occurred often enough."""
+    def passes(self, hashes: Hashes, counts: npt.NDArray[np.uint8]) -> tuple[npt.NDArray[np.bool_], OldBlocks]:
+        """Count all distinct keys of a step that have no row. Returns which of them have occurred often enough, and
+        the numbers and old contents of the blocks that this changed."""
         total = np.uint64(self._spec.buckets * self._spec.bucket_blocks)
         blocks = ((hashes >> np.uint64(32)) * total >> np.uint64(32)).view(np.int64) - self.first_block
         touched, inverse = np.unique(blocks, return_inverse=True)
-        counters = self.blocks[touched].astype(np.int32).reshape(-1)
+        old = self.blocks[touched]
+        counters = old.astype(np.int32).reshape(-1)
         # Three different counters: a start and an odd stride.
         bits = hashes.view(np.int64)[:, None]
         offsets = ((bits & 63) + np.arange(3) * ((bits >> 6) & 63 | 1)) & 63
@@ -50,4 +53,4 @@ class AdmissionFilter:
         result = counters.clip(0, ADMIT_AFTER_MAX).astype(np.uint8).reshape(-1, COUNTERS_PER_BLOCK)
         result[np.count_nonzero(result, axis=1) > COUNTERS_PER_BLOCK // 2] = 0
         self.blocks[touched] = result
-        return passed
+        return passed, (touched, old)

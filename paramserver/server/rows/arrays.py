@@ -27,6 +27,7 @@ from paramserver.wire.tables.keys import (
     initial_parameters,
     initial_rows,
     mixed,
+    taken,
 )
 from paramserver.wire.tables.optimizers import Rule, updated
 from paramserver.wire.tables.pages import STEP
@@ -112,13 +113,14 @@ class RowArrays:
         as_items(out)[missing] = as_items(initial_rows(self.spec, hashes[missing]))
 
     def update(self, rule: Rule, step: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat) -> None:
-        """Update distinct rows, except where the row is -1. `before` receives what `gather` gave until now."""
+        """Update distinct rows. `before` receives their old values, or only initial weights where the row is -1."""
         if kernels.native is not None:
             self._account(kernels.native.rows_update(self._native, rule, step, rows, hashes, gradients, before))
             return
-        self.gather(rows, hashes, before)
+        taken(self.values, rows, before)
         if len(rows) and rows.min() < 0:
             stored = rows >= 0
+            before[~stored, : self.spec.dim] = initial_rows(self.spec, hashes[~stored])
             rows, hashes, gradients = rows[stored], hashes[stored], gradients[stored]
         size = max(1, CHUNK_VALUES // self.spec.width)
         for start in range(0, len(rows), size):

@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from paramserver.server.rows.arrays import RowArrays
 from paramserver.server.rows.memory import reserved
+from paramserver.server.rows.state import OldRows
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.tables.keys import HASH, Hashes, Positions, as_items, taken
 from paramserver.wire.tables.pages import STEP
@@ -59,6 +60,15 @@ class FrozenRows:
             self._append(taken(self._live.values, rows[len(room) :]))
         self.kept = stop
         self._places[rows] = np.arange(start + 1, stop + 1, dtype=np.int32)
+
+    def put(self, old: OldRows) -> None:
+        """Use these old contents in place of the live rows. Only without a spill directory."""
+        stored = old.rows >= 0
+        part = slice(self.kept, self.kept + np.count_nonzero(stored))
+        self._hashes[part], self._steps[part] = old.hashes[stored], old.steps[stored]
+        self._values[part] = old.values[stored]
+        self._places[old.rows[stored]] = np.arange(part.start + 1, part.stop + 1, dtype=np.int32)
+        self.kept = part.stop
 
     def _append(self, values: Flat) -> None:
         if self._file is None:

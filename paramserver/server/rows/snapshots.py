@@ -36,7 +36,7 @@ def dump(view: View) -> Iterator[Buffer]:
         yield _HEAD.pack(view.step, view.fingerprint, *log, previous, *astuple(view.counters))
         for old in view.previous or ():
             yield _NUMBER.pack(len(old.hashes)) + old.hashes.tobytes()
-            yield old.weights.reshape(-1).view(np.uint8).data
+            yield np.ascontiguousarray(old.weights).reshape(-1).view(np.uint8).data
         for step, hashes in view.evictions:
             yield _NUMBER.pack(step) + _NUMBER.pack(len(hashes)) + hashes.tobytes()
         for page in view.drain():

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import NamedTuple
+import struct
+from dataclasses import astuple, dataclass, field
+from typing import NamedTuple, TypeAlias
 
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.wire.checksum import digest
 from paramserver.wire.layout import Flat
-from paramserver.wire.tables.keys import Hashes
+from paramserver.wire.tables.keys import Hashes, Positions
+
+OldBlocks: TypeAlias = tuple[npt.NDArray[np.int64], npt.NDArray[np.uint8]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +30,31 @@ class Counters:
     """Gradients that were dropped because the key had not reached `admit_after`."""
     updates: int = 0
     """Steps that were not skipped."""
+
+
+def digest_of(step: int, fingerprint: int, counters: Counters) -> bytes:
+    """The digest of a part."""
+    return digest([struct.pack("<8Q", step, fingerprint, *astuple(counters))])
+
+
+class OldRows(NamedTuple):
+    """Rows as they were before the last step. Row number -1 is a key without a row, and step `FREE` a new row."""
+
+    rows: Positions
+    hashes: Hashes
+    steps: npt.NDArray[np.int64]
+    values: Flat
+
+
+@dataclass(slots=True)
+class Undo:
+    """Everything that the last step replaced. A checkpoint needs it if a job ends before all parts have that step."""
+
+    counters: Counters
+    fingerprint: int
+    rows: list[OldRows] = field(default_factory=list)
+    evicted: list[Positions] = field(default_factory=list)
+    blocks: OldBlocks | None = None
 
 
 class OldWeights(NamedTuple):

@@ -6,21 +6,19 @@ on the spec and the batches, not on the part's range, the pieces, row numbers or
 
 from __future__ import annotations
 
-import struct
 import threading
 from collections.abc import Sequence
-from dataclasses import astuple, replace
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.server.rows.admission import AdmissionFilter
-from paramserver.server.rows.arrays import RowArrays
+from paramserver.server.rows.arrays import FREE, RowArrays
 from paramserver.server.rows.expiry import EvictionLog, Expiry
-from paramserver.server.rows.state import Counters, OldWeights, StepGone, ViewLost
+from paramserver.server.rows.state import Counters, OldRows, OldWeights, StepGone, Undo, ViewLost, digest_of
 from paramserver.server.rows.views import View
-from paramserver.wire.checksum import digest
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.tables.batches import Batch
 from paramserver.wire.tables.keys import HASH, Hashes, Positions, buckets_of, check_hashes
@@ -48,6 +46,8 @@ class RowStore:
         """What the last step changed, or None before the first step."""
         self.lock = threading.Lock()
         self.views: list[View] = []
+        self._undo: Undo | None = None
+        self._previous_view: View | None = None
         self._expiry = Expiry(self.arrays)
         self._bucket_rows = np.zeros(spec.buckets, np.int64)
 
@@ -72,7 +72,7 @@ class RowStore:
     def digest(self) -> bytes:
         """A digest of the step, rows and counters, which is the same on all replicas. It takes constant time."""
         with self.lock:
-            return digest([struct.pack("<8Q", self.step, self.fingerprint, *astuple(self.counters))])
+            return digest_of(self.step, self.fingerprint, self.counters)
 
     def lookup(self, hashes: Hashes, step: int | None = None, out: Flat | None = None) -> tuple[int, Flat]:
         """The step that was read, and the weights of these keys. Raises StepGone unless `step` is None, the current
@@ -96,26 +96,30 @@ class RowStore:
         keys of the pieces do not ascend or belong to another part."""
         hashes = np.concatenate([np.empty(0, HASH), *(piece.hashes for piece in pieces)])
         check_hashes(self.spec, hashes, self.buckets)
-        before = np.empty((len(hashes), self.spec.dim), FLOAT)
+        before = np.empty((len(hashes), self.spec.width), FLOAT)
         with self.lock:
+            undo = self._begin_step()
             rule = rule_of(self.spec.optimizer, self.counters.updates, divisor, learning_rate)
             rows = self.arrays.index.find(hashes)
-            admitted = self._admitted(np.flatnonzero(rows < 0), hashes, pieces)
+            admitted = self._admitted(np.flatnonzero(rows < 0), hashes, pieces, undo)
             rows[admitted] = new = self.arrays.allocate(len(admitted))
             self._keep(rows)
             if len(new):
                 self._insert(new, hashes[admitted], np.full(len(new), self.step, STEP), None)
+            steps = self.arrays.steps.take(rows)
+            steps[admitted] = FREE
+            undo.rows.append(OldRows(rows, hashes, steps, before))
             start = 0
             for piece in pieces:
                 part = slice(start, start := start + len(piece))
                 self.arrays.update(rule, self.step, rows[part], hashes[part], piece.gradients, before[part])
             self._count(updates=1)
-            self._end_step(OldWeights(hashes, before))
+            self._end_step(undo)
 
     def skip(self) -> None:
         """Advance by one step without an update. Rows still expire."""
         with self.lock:
-            self._end_step()
+            self._end_step(self._begin_step())
 
     def view(self, spill: Path | None = None) -> View:
         """Freeze the current step. The caller must close the view. `spill` is a directory for a temporary file."""
@@ -123,6 +127,17 @@ class RowStore:
             view = View(self, spill)
             self.views.append(view)
             return view
+
+    def previous_view(self, step: int) -> View | None:
+        """A view of the step before the current one, if that is `step`. The next step closes it. None if the store has
+        applied no step since it was created or restored."""
+        with self.lock:
+            if step != self.step - 1 or self._undo is None:
+                return None
+            if self._previous_view is None:
+                self._previous_view = View(self, None)
+                self._previous_view.rewind(self._undo)
+            return self._previous_view
 
     def load(self, page: Page) -> None:
         """Store the rows of a page, replacing any with the same keys. Raises ValueError, before any change, if they
@@ -150,11 +165,14 @@ class RowStore:
             self.counters = replace(self.counters, updates=page.updates)
             self._expiry.forget()
 
-    def _admitted(self, new: npt.NDArray[np.intp], hashes: Hashes, pieces: Sequence[Batch]) -> npt.NDArray[np.intp]:
+    def _admitted(
+        self, new: npt.NDArray[np.intp], hashes: Hashes, pieces: Sequence[Batch], undo: Undo
+    ) -> npt.NDArray[np.intp]:
         """Of the positions of keys without a row, those that get one."""
         if self.spec.counted and len(new):
             counts = np.concatenate([piece.counts for piece in pieces if piece.counts is not None])
-            passed = new[self.filter.passes(hashes[new], counts[new])]
+            passes, undo.blocks = self.filter.passes(hashes[new], counts[new])
+            passed = new[passes]
             self._count(filtered=len(new) - len(passed))
             new = passed
         if len(new) + self._bucket_rows.max() > self.spec.bucket_rows:
@@ -166,15 +184,24 @@ class RowStore:
             new = fitting
         return new
 
-    def _end_step(self, *replaced: OldWeights) -> None:
+    def _begin_step(self) -> Undo:
+        if self._previous_view is not None:
+            self._previous_view.lose("ended with the next step")
+        self._previous_view, self._undo = None, Undo(self.counters, self.fingerprint)
+        return self._undo
+
+    def _end_step(self, undo: Undo) -> None:
         if self.spec.expire_after_steps and len(rows := self._expiry.due(self.step)):
             rows = rows[self.arrays.hashes[rows].argsort()]
-            evicted = OldWeights(self.arrays.hashes[rows], self.arrays.values[rows, : self.spec.dim])
+            evicted = OldRows(rows, self.arrays.hashes[rows], self.arrays.steps[rows], self.arrays.values[rows])
             self._remove(rows)
             self._count(evicted=len(rows))
             self.evictions.add(self.step, evicted.hashes)
-            replaced = (*replaced, evicted)
-        self.previous = tuple(old for old in replaced if len(old.hashes))
+            undo.rows.append(evicted)
+            undo.evicted.append(rows)
+        self.previous = tuple(
+            OldWeights(old.hashes, old.values[:, : self.spec.dim]) for old in undo.rows if len(old.rows)
+        )
         self.step += 1
 
     def _insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat | None) -> None:

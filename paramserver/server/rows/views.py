@@ -16,7 +16,7 @@ import numpy as np
 from paramserver.server.rows.admission import first_block_from, start_of_block
 from paramserver.server.rows.arrays import FREE, fingerprint_of
 from paramserver.server.rows.frozen import FrozenRows
-from paramserver.server.rows.state import StepGone, ViewLost
+from paramserver.server.rows.state import StepGone, Undo, ViewLost
 from paramserver.wire.layout import Flat
 from paramserver.wire.tables.keys import HASH, HASHES_END, Hashes, Positions, below, buckets_of, initial_rows
 from paramserver.wire.tables.pages import PAGE_BYTES, Page
@@ -87,6 +87,20 @@ class View:
             frozen, self._frozen, self._orders = self._frozen, None, {}
         del frozen  # unmapping takes time, so it happens outside the lock
 
+    def lose(self, why: str) -> None:
+        """The rows are about to change without a copy, so all reads must fail."""
+        self._frozen, self._why_lost = None, why
+
+    def rewind(self, undo: Undo) -> None:
+        """Turn a new view into one of the previous step."""
+        self.step, self.counters, self.fingerprint, self.previous = self.step - 1, undo.counters, undo.fingerprint, None
+        self.evictions = tuple(entry for entry in self.evictions if entry[0] < self.step)
+        self._removed += undo.evicted
+        for old in undo.rows:
+            self._rows().put(old)
+        if undo.blocks is not None:
+            self._blocks[undo.blocks[0]] = undo.blocks[1]
+
     def keep(self, rows: Positions, *, removed: bool) -> None:
         """The store calls this, with its lock held, before it changes these rows. It never raises."""
         if (frozen := self._frozen) is None:
@@ -94,7 +108,7 @@ class View:
         try:
             frozen.keep(rows, self._needed_from)
         except OSError as error:
-            self._frozen, self._why_lost = None, f"could not write its temporary file: {error}"
+            self.lose(f"could not write its temporary file: {error}")
             return
         if removed and not self._needed_from:
             rows = rows[rows < frozen.used]

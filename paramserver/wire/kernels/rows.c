@@ -297,7 +297,7 @@ VECTORIZED(uint64_t, update,
            (table, rule, step, rows, hashes, gradients, n, before, scratch)) {
     const Py_ssize_t dim = table.dim, width = table.width;
     uint64_t change = 0;
-    for (Py_ssize_t i = 0; i < n; i++, before += dim) {
+    for (Py_ssize_t i = 0; i < n; i++, before += width) {
         if (i + AHEAD < n && rows[i + AHEAD] >= 0) {
             prefetch(table.values + rows[i + AHEAD] * width, width);
             __builtin_prefetch(table.steps + rows[i + AHEAD]);
@@ -308,7 +308,7 @@ VECTORIZED(uint64_t, update,
         }
         f32 *row = table.values + rows[i] * width;
         const f32 *g = gradients + i * dim;
-        copy(before, row, dim);
+        copy(before, row, width);
         change -= fingerprint(table.multipliers, width, hashes[i], table.steps[rows[i]], row);
         if (rule.divisor != 1) {
             INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) scratch[j] = g[j] / rule.divisor;
@@ -340,7 +340,7 @@ static PyObject *rows_update(PyObject *module, PyObject *args) {
     const i32 *rows = borrow(&held, a, READ, 4, &n);
     const u64 *hashes = borrow(&held, b, READ, 8, &n);
     const f32 *gradients = borrow(&held, c, READ, 4 * table.dim, &n);
-    f32 *before = borrow(&held, d, WRITE, 4 * table.dim, &n);
+    f32 *before = borrow(&held, d, WRITE, 4 * table.width, &n);
     if (held.failed) return NULL;
     const Py_ssize_t slots[] = {0, table.dim, 1, 2 * table.dim, 2 * table.dim};
     if (r.formula < SGD || r.formula > FTRL || table.dim + slots[r.formula] > table.width)

@@ -44,6 +44,26 @@ def test_a_view_keeps_its_step_through_updates_evictions_and_reused_rows(memory,
         view.page()
 
 
+def test_the_previous_view_is_the_view_before_the_last_step_until_the_next_one():
+    store, step = trained(max_rows=80, admit_after=2)
+    hashes = hashed(np.arange(-500, 500))
+    for turn in range(12):
+        with store.view() as view:
+            expected = view.page().encode(), view.page(since=5).encode(), view.lookup(hashes).tobytes()
+        store.skip() if turn == 5 else step()
+        previous = store.previous_view(store.step - 1)
+        assert (
+            previous.page().encode(),
+            previous.page(since=5).encode(),
+            previous.lookup(hashes).tobytes(),
+        ) == expected
+        assert previous.intact()
+    assert store.previous_view(store.step - 2) is None
+    step()
+    with pytest.raises(ViewLost, match="ended with the next step"):
+        previous.page()
+
+
 def test_a_snapshot_in_another_thread_has_one_step(monkeypatch, tmp_path):
     monkeypatch.setattr(frozen, "MEMORY_BYTES", 4000)
     store, step = trained(dim=2048, admit_after=2)

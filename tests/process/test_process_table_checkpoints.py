@@ -1,0 +1,159 @@
+"""Checkpoints, backups, exports and imports of models with tables, on real servers."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import paramserver
+from paramserver import errors
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.worker.checkpoint import files, save
+from paramserver.worker.push.stream import GroupPusher
+from tests.process.small import SMALL
+from tests.process.test_process_upgrade import CALM
+
+COMPAT = Path(__file__).parents[1] / "compat" / "checkpoint-6.npz"
+DENSE = {name: np.ones(1024, np.float32) for name in "abc"}
+TABLES = {
+    "users": paramserver.table(3, paramserver.adam(0.1), max_rows=80, buckets=8, admit_after=2, expire_after_steps=3),
+    "items": paramserver.table(2, paramserver.rowwise_adagrad(0.1), max_rows=1000),
+}
+KEYS = np.arange(-100, 100)
+
+
+@pytest.fixture(scope="module")
+def clusters():
+    """Three groups on three nodes, and two groups on one node."""
+    with (
+        Cluster(3, options=ServerOptions(flags=(*SMALL.flags, *CALM))) as first,
+        Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "2"))) as second,
+    ):
+        yield first, second
+
+
+@pytest.fixture
+def clients(clusters):
+    with paramserver.connect(clusters[0].endpoints, timeout=100) as one:
+        with paramserver.connect(clusters[1].endpoints, timeout=100) as other:
+            yield one, other
+            for client in (one, other):
+                for model in client.models():
+                    client.delete(model.name, force=True)
+
+
+def create(client, name, dense=DENSE, tables=TABLES, **options):
+    given = {"optimizer": paramserver.adam(0.1), "initial": dense, "block_bytes": 4096} if dense else {}
+    return client.model(name, dense or None, rank=0, tables=tables, **given, **options)
+
+
+def rows_of(model):
+    """Gradients that depend on the rows, so that any wrong row changes all later steps."""
+    keys = np.random.default_rng(model.step).choice(KEYS, 150)
+    return {name: (keys, rows + 1) for name, rows in model.tables.lookup(dict.fromkeys(model.tables, keys)).items()}
+
+
+def train(model, until):
+    while model.step < until:
+        model.push_pull(DENSE if model.spec.tensors else {}, rows=rows_of(model)).result()
+    return model.pull().digest(), [table.lookup(KEYS).tobytes() for table in model.tables.values()]
+
+
+@pytest.mark.parametrize(("suffix", "dense"), [(".safetensors", DENSE), (".npz", {})])
+def test_a_checkpoint_has_one_step_and_resumes_with_another_number_of_groups(clients, tmp_path, suffix, dense):
+    one, other = clients
+    with create(one, "saved", dense) as model:
+        at_five, ends = train(model, 5), []
+
+        def overtake(done, total):
+            ends.append(train(model, 12))
+
+        saved = one.save("saved", tmp_path / f"first{suffix}", progress=overtake)
+    assert (saved.step, other.load(saved.path).step) == (5, 5)
+    again = other.save("saved", tmp_path / f"again{suffix}")
+    digests = [[table.digests for table in files.read(Path(file.path)).tables] for file in (saved, again)]
+    assert digests[0] == digests[1]
+    with other.model("saved", rank=0) as model:
+        assert (train(model, 5), train(model, 12)) == (at_five, ends[0])
+    assert len(list(tmp_path.iterdir())) == 2
+
+
+def test_the_stored_checkpoint_resumes_like_a_new_run(clients):
+    one, _ = clients
+    assert one.load(COMPAT, name="stored").step == 5
+    with one.model("stored", rank=0) as stored, create(one, "new") as new:
+        assert train(stored, 9) == train(new, 9)
+
+
+def test_a_backup_restores_tables_and_verifies_their_digests(clusters, clients, tmp_path):
+    one, other = clients
+    with create(one, "mixed", max_grad_norm=1.0) as mixed, create(one, "only", {}) as only, create(one, "empty", {}):
+        train(mixed, 4)
+        train(only, 2)
+        made = clusters[0].command("backup", "create", str(tmp_path / "backup"), timeout_s=100)
+        assert made.returncode == 0, made.stderr
+        expected = {"mixed": train(mixed, 7), "only": train(only, 7)}
+    for said in ("equal digests on nodes 1", "already restored"):
+        restored = clusters[1].command("backup", "restore", str(tmp_path / "backup"), timeout_s=100)
+        assert (restored.returncode, (restored.stdout + restored.stderr).count(said)) == (0, 3), restored.stderr
+    for name, options in (("mixed", {"max_grad_norm": 1.0}), ("only", {})):
+        with other.model(name, rank=0, **options) as model:
+            assert train(model, 7) == expected[name]
+
+
+def test_an_unfinished_step_is_saved_as_the_step_before(clusters, clients, tmp_path, monkeypatch):
+    one, other = clients
+    with create(one, "reference") as model:
+        expected = train(model, 5), train(model, 9)
+    with paramserver.connect(clusters[0].endpoints, timeout=100) as worker, create(worker, "ended") as model:
+        train(model, 5)
+        submit, rows = GroupPusher.submit, rows_of(model)
+        with monkeypatch.context() as patch:
+            patch.setattr(GroupPusher, "submit", lambda self, step: None if self.group == 2 else submit(self, step))
+            model.push_pull(DENSE, rows=rows)
+            one.model("ended").pull(["a", "c"], min_version=6, timeout=20)
+            one.model("ended").tables["items"].lookup(KEYS, min_version=6)
+    monkeypatch.setattr(save.Saver.__init__, "__kwdefaults__", {"stall_s": 0.2})
+    assert other.load(one.save("ended", tmp_path / "ended.npz").path).step == 5
+    with other.model("ended", rank=0) as model:
+        assert (train(model, 5), train(model, 9)) == expected
+
+
+def test_an_export_has_keys_and_weights_and_can_be_imported(clusters, clients, tmp_path):
+    one, other = clients
+    wide = {"ids": paramserver.table(4096, paramserver.adagrad(0.1), max_rows=1000, buckets=2, admit_after=2)}
+    keys, path = np.arange(-300, 300) * 2**50, tmp_path / "export.safetensors"
+    with create(one, "exported", tables=wide) as model:
+        model.push_pull(DENSE, rows={"ids": (np.tile(keys, 2), np.ones((1200, 4096), np.float32))}).result()
+        one.save("exported", path, weights_only=True)
+        arrays, expected = load_file(path), model.tables["ids"].lookup(keys)
+    assert set(arrays) == {*DENSE, "tables/ids/keys", "tables/ids/weights"}
+    assert np.array_equal(np.sort(arrays["tables/ids/keys"]), keys)
+    assert np.array_equal(arrays["tables/ids/weights"][arrays["tables/ids/keys"].argsort()], expected)
+    narrow = {"ids": paramserver.table(8, paramserver.sgd(0.1), max_rows=1000)}
+    with pytest.raises(errors.CheckpointError, match=r"expected weights of shape \(rows, 8\)"):
+        create(other, "imported", {}, narrow, initial_rows={"ids": path})
+    assert not other.models()
+    with create(other, "imported", {}, wide, initial_rows={"ids": path}) as model:
+        assert np.array_equal(model.tables["ids"].lookup(keys), expected)
+
+
+def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clients, tmp_path, monkeypatch):
+    one, _ = clients
+    wide = {"ids": paramserver.table(4096, paramserver.sgd(0.1), max_rows=1000)}
+    rows = np.random.default_rng(0).standard_normal((500, 4096), np.float32)
+    attempt, killed = save.PageReader._attempt, []
+
+    async def dying(reader, address, *arguments):
+        if reader._last and not killed:
+            killed.extend(node for node, own in clusters[0].addresses.items() if own == address)
+            clusters[0].kill(killed[0])
+        await attempt(reader, address, *arguments)
+
+    monkeypatch.setattr(save.PageReader, "_attempt", dying)
+    create(one, "wide", {}, wide, initial_rows={"ids": (np.arange(500), rows)}).close()
+    arrays = load_file(one.save("wide", tmp_path / "wide.safetensors").path)
+    clusters[0].start_server(killed[0])
+    assert np.array_equal(arrays["tables/ids/weights"], rows[arrays["tables/ids/keys"]])
+    assert len(arrays["tables/ids/keys"]) == 500

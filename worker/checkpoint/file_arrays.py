@@ -1,0 +1,191 @@
+"""Arrays that stay in a safetensors or .npz file because they may not fit in memory.
+
+The libraries of these formats write only whole arrays, so this module reads and writes them in slices.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import struct
+import tempfile
+import weakref
+import zipfile
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import xxhash
+
+from paramserver.worker.errors import CheckpointError
+
+SLICE_BYTES = 4 << 20
+HEADER_BYTES_MAX = 100_000_000
+"""The limit of the safetensors library."""
+DTYPES = {
+    **{f"I{8 * size}": np.dtype(f"<i{size}") for size in (1, 2, 4, 8)},
+    **{f"U{8 * size}": np.dtype(f"<u{size}") for size in (1, 2, 4, 8)},
+    **{f"F{8 * size}": np.dtype(f"<f{size}") for size in (2, 4, 8)},
+}
+_LENGTH = struct.Struct("<Q")
+_ZIP_HEAD = struct.Struct("<26xHH")  # the lengths of a member's name and extra field
+
+
+class OpenFile:
+    """A descriptor that stays open while any array refers to it, even if the file is replaced."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self.number = os.dup(file.fileno())
+        weakref.finalize(self, os.close, self.number)
+
+
+@dataclass(frozen=True, slots=True)
+class FileArray:
+    """A C-ordered array at `offset` in a file."""
+
+    file: OpenFile
+    offset: int
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    @property
+    def nbytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.itemsize
+
+    def read(self, start: int, stop: int) -> npt.NDArray[Any]:
+        """`array[start:stop]`. Raises CheckpointError."""
+        start = min(start, len(self))
+        rows = np.empty((min(stop, len(self)) - start, *self.shape[1:]), self.dtype)
+        target = rows.reshape(-1).view(np.uint8).data
+        at = self.offset + start * math.prod(self.shape[1:]) * self.dtype.itemsize
+        while len(target):
+            try:
+                count = os.preadv(self.file.number, [target], at)
+            except OSError as error:
+                raise CheckpointError(f"the file could not be read: {error.strerror or error}") from None
+            if not count:
+                raise CheckpointError("the file ends in the middle of an array", "it is truncated")
+            target, at = target[count:], at + count
+        return rows
+
+    def slices(self) -> Iterator[npt.NDArray[Any]]:
+        size = max(1, SLICE_BYTES * len(self) // max(1, self.nbytes))
+        return (self.read(start, start + size) for start in range(0, len(self), size))
+
+    def digest(self) -> str:
+        state = xxhash.xxh3_128()
+        for rows in self.slices():
+            state.update(rows.data)
+        return state.hexdigest()
+
+
+AnyArray: TypeAlias = npt.NDArray[Any] | FileArray
+
+
+class Spool:
+    """Collects the rows of an array in an unnamed file in `directory`. Raises OSError."""
+
+    def __init__(self, directory: Path, row_shape: tuple[int, ...], dtype: npt.DTypeLike) -> None:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            self._file = OpenFile(file)
+        self._row_shape, self._dtype, self._rows = row_shape, np.dtype(dtype), 0
+        self.digest = xxhash.xxh3_128()
+
+    def append(self, rows: npt.NDArray[Any]) -> None:
+        data = np.ascontiguousarray(rows, self._dtype).reshape(-1).view(np.uint8).data
+        self.digest.update(data)
+        while len(data):
+            data = data[os.write(self._file.number, data) :]
+        self._rows += len(rows)
+
+    def array(self) -> FileArray:
+        return FileArray(self._file, 0, (self._rows, *self._row_shape), self._dtype)
+
+
+def _write_values(file: IO[bytes], array: AnyArray) -> None:
+    """Write the bytes of an array."""
+    for rows in array.slices() if isinstance(array, FileArray) else [np.ascontiguousarray(array)]:
+        file.write(rows.reshape(-1).view(np.uint8).data)
+
+
+def write_safetensors(file: IO[bytes], arrays: Mapping[str, AnyArray], metadata: Mapping[str, str]) -> None:
+    names = {dtype: name for name, dtype in DTYPES.items()}
+    ordered = sorted(arrays.items(), key=lambda item: -item[1].dtype.itemsize)  # so that each one is aligned
+    header: dict[str, Any] = {"__metadata__": dict(metadata)}
+    end = 0
+    for name, array in ordered:
+        offsets = [end, end := end + array.nbytes]
+        header[name] = {"dtype": names[array.dtype], "shape": list(array.shape), "data_offsets": offsets}
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    file.write(_LENGTH.pack(len(text)) + text)
+    for _, array in ordered:
+        _write_values(file, array)
+
+
+def open_safetensors(path: Path) -> tuple[dict[str, FileArray], dict[str, str]]:
+    """The arrays and the metadata. An array of a type that NumPy lacks, such as bfloat16, has a void type whose
+    `metadata["name"]` is that type. Raises CheckpointError and OSError."""
+    with path.open("rb") as file:
+        size, opened = os.fstat(file.fileno()).st_size, OpenFile(file)
+        length = int.from_bytes(file.read(_LENGTH.size), "little")
+        start = _LENGTH.size + length
+        try:
+            if length > HEADER_BYTES_MAX or start > size:
+                raise ValueError("it has no complete header")
+            header = json.loads(file.read(length))
+            metadata = dict(header.pop("__metadata__", None) or {})
+            arrays = {name: _located(opened, start, entry) for name, entry in header.items()}
+        except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
+            hint = "the file is corrupt, or has another format"
+            raise CheckpointError(f"invalid safetensors file: {str(error)[:200]}", hint) from None
+    for array in sorted(arrays.values(), key=lambda array: (array.offset, array.nbytes)):
+        if array.offset != start:
+            raise CheckpointError("invalid safetensors file: its arrays overlap or leave a gap", "the file is corrupt")
+        start += array.nbytes
+    if start != size:
+        raise CheckpointError(f"expected a file of {start} bytes, found {size}", "the file is truncated or corrupt")
+    return arrays, metadata
+
+
+def _located(file: OpenFile, start: int, entry: Mapping[str, Any]) -> FileArray:
+    shape, (first, last) = tuple(entry["shape"]), entry["data_offsets"]
+    if any(type(number) is not int or number < 0 for number in (*shape, first, last)):
+        raise ValueError("a shape or an offset is invalid")
+    size = max(1, (last - first) // max(1, math.prod(shape)))
+    dtype = DTYPES.get(entry["dtype"])
+    if dtype is None:
+        dtype = np.dtype(f"V{size}", metadata={"name": str(entry["dtype"])})
+    array = FileArray(file, start + first, shape, dtype)
+    if array.nbytes != last - first:
+        raise ValueError("the size of an array does not match its shape")
+    return array
+
+
+def write_npy(file: IO[bytes], array: FileArray) -> None:
+    np.lib.format.write_array_header_1_0(file, {"descr": array.dtype.str, "fortran_order": False, "shape": array.shape})
+    _write_values(file, array)
+
+
+def npz_member(archive: zipfile.ZipFile, name: str) -> FileArray:
+    """An uncompressed member. Raises ValueError and what `zipfile` raises."""
+    info = archive.getinfo(name)
+    with archive.open(info) as member:
+        if np.lib.format.read_magic(member) != (1, 0):
+            raise ValueError(f"{name} has an unknown header")
+        shape, fortran_order, dtype = np.lib.format.read_array_header_1_0(member)
+        header_bytes = member.tell()
+    assert archive.fp is not None
+    file = OpenFile(archive.fp)
+    lengths = _ZIP_HEAD.unpack(os.pread(file.number, _ZIP_HEAD.size, info.header_offset))
+    array = FileArray(file, info.header_offset + _ZIP_HEAD.size + sum(lengths) + header_bytes, shape, dtype)
+    if fortran_order or header_bytes + array.nbytes != info.file_size:
+        raise ValueError(f"the size of {name} does not match its shape")
+    return array

@@ -1,0 +1,123 @@
+"""Reads the initial rows of a table from a safetensors file, in slices. Only the keys are held in memory."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.listing import listed
+from paramserver.wire.tables.keys import Keys, buckets_of, hashed
+from paramserver.wire.tables.pages import PAGE_BYTES
+from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.checkpoint.file_arrays import FileArray, open_safetensors
+from paramserver.worker.checkpoint.files import SAFETENSORS, TEXT
+from paramserver.worker.checkpoint.tables import DIGESTS, KEYS, TABLES, WEIGHTS, array_name
+from paramserver.worker.errors import CheckpointError, InvalidArgument
+
+
+@dataclass(frozen=True, slots=True)
+class ImportedRows:
+    """Calling it returns pairs of keys and rows, as `initial_rows` expects."""
+
+    keys: Keys
+    weights: FileArray
+
+    def __call__(self) -> Iterator[tuple[Keys, Flat]]:
+        size = max(1, PAGE_BYTES // (16 + 4 * self.weights.shape[1]))
+        for start in range(0, len(self.keys), size):
+            rows = self.weights.read(start, start + size)
+            if _type_of(self.weights) == "BF16":
+                rows = (rows.view("<u2").astype("<u4") << 16).view(FLOAT)
+            with np.errstate(all="ignore"):  # a value beyond float32 becomes infinite, and is rejected
+                rows = rows.astype(FLOAT, copy=False)
+            yield self.keys[start : start + size], rows
+
+
+def with_files_opened(rows: Any, tables: Sequence[TableSpec]) -> Any:
+    """`initial_rows` with `ImportedRows` in place of each path. Anything else is left for the caller to check."""
+    if not isinstance(rows, Mapping):
+        return rows
+    paths = [table for table in tables if isinstance(rows.get(table.name), str | os.PathLike)]
+    return {**rows, **{table.name: imported(table, rows[table.name]) for table in paths}}
+
+
+def imported(spec: TableSpec, path: str | os.PathLike[str]) -> ImportedRows:
+    """Check the whole file. Raises InvalidArgument for the path, and CheckpointError for the contents."""
+    path, where = Path(os.path.expanduser(path)), f"initial_rows of table {spec.name!r}"
+    if not path.is_file() or path.suffix.lower() != SAFETENSORS:
+        problem = "does not exist" if not path.exists() else f"is not a {SAFETENSORS} file"
+        raise InvalidArgument(f"{where}: {str(path)!r} {problem}", "pass such a file, or a pair of keys and rows")
+    try:
+        arrays, metadata = open_safetensors(path)
+        keys, weights = _chosen(spec, arrays)
+        digests = _digests(metadata)
+        for name in filter(None, (keys, weights)):
+            if name in digests and arrays[name].shape and digests[name] != arrays[name].digest():
+                raise CheckpointError(f"array {name!r} has changed since it was saved", "the file is corrupt")
+        return _checked(spec, None if keys is None else arrays[keys], arrays[weights])
+    except CheckpointError as error:
+        raise CheckpointError(f"{where}: {str(path)!r}: {error.cause}", error.hint) from None
+    except OSError as error:
+        raise CheckpointError(f"{where}: {str(path)!r} could not be read: {error.strerror or error}") from None
+
+
+def _chosen(spec: TableSpec, arrays: Mapping[str, FileArray]) -> tuple[str | None, str]:
+    """The names of the keys and of the weights. Without keys, row i has key i."""
+    for keys, weights in ((array_name(spec.name, KEYS), array_name(spec.name, WEIGHTS)), (KEYS, WEIGHTS)):
+        if keys in arrays and weights in arrays:
+            return keys, weights
+    by_rank = sorted(arrays, key=lambda name: len(arrays[name].shape))
+    ranks = [len(arrays[name].shape) for name in by_rank]
+    if ranks == [1, 2] and _type_of(arrays[by_rank[0]])[0] in "iu":
+        return by_rank[0], by_rank[1]
+    if ranks == [2] and not by_rank[0].startswith(TABLES):
+        return None, by_rank[0]
+    if f"{spec.name}.weight" in arrays and not any(name.startswith(f"{spec.name}.key") for name in arrays):
+        return None, f"{spec.name}.weight"
+    found = listed((f"{name!r} {array.shape}" for name, array in arrays.items()), ", ") or "no arrays"
+    raise CheckpointError(
+        f"cannot tell which arrays hold the table; the file has {found}",
+        f"name them {KEYS!r} and {WEIGHTS!r}, with the prefix {array_name(spec.name, '')!r} if there are several",
+    )
+
+
+def _digests(metadata: Mapping[str, str]) -> dict[str, Any]:
+    """Those that an export or a checkpoint has."""
+    try:
+        return dict(
+            json.loads(metadata[TEXT])["digests"] if TEXT in metadata else json.loads(metadata.get(DIGESTS, "{}"))
+        )
+    except (KeyError, RecursionError, TypeError, ValueError):
+        raise CheckpointError("the metadata cannot be read", "the file is corrupt") from None
+
+
+def _type_of(array: FileArray) -> str:
+    return str((array.dtype.metadata or {}).get("name", array.dtype.name))
+
+
+def _checked(spec: TableSpec, keys: FileArray | None, weights: FileArray) -> ImportedRows:
+    if weights.shape[1:] != (spec.dim,):
+        raise CheckpointError(f"expected weights of shape (rows, {spec.dim}), found {weights.shape}", "check dim")
+    if weights.dtype.kind != "f" and (_type_of(weights), weights.dtype.itemsize) != ("BF16", 2):
+        raise CheckpointError(f"expected weights of 16, 32 or 64-bit floats, found {_type_of(weights)}")
+    if keys is not None and (keys.dtype.kind not in "iu" or keys.shape != (len(weights),)):
+        raise CheckpointError(f"expected {len(weights)} integer keys, found {keys.shape} {_type_of(keys)}")
+    rows = ImportedRows(np.arange(len(weights)) if keys is None else keys.read(0, len(keys)).astype(np.int64), weights)
+    ordered = np.sort(rows.keys)
+    if len(repeated := ordered[1:][ordered[1:] == ordered[:-1]]):
+        raise CheckpointError(f"key {repeated[0]} is repeated", "keep one row per key")
+    by_bucket = np.zeros(spec.buckets, np.int64)
+    for some, values in rows():
+        by_bucket += np.bincount(buckets_of(spec, hashed(some)), minlength=spec.buckets)
+        if not np.isfinite(values).all():
+            raise CheckpointError(f"the row of key {some[np.isfinite(values).all(axis=1).argmin()]} is not finite")
+    if by_bucket.max() > spec.bucket_rows:
+        raise CheckpointError(f"{len(weights)} rows do not fit into max_rows={spec.max_rows}", "use a larger max_rows")
+    return rows

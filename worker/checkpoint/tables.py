@@ -1,0 +1,137 @@
+"""The tables of a checkpoint, which are streamed between servers and files and never held in memory.
+
+Table NAME has the arrays `tables/NAME/keys` (int64), `weights` (rows, dim), `last_step` (int64), `optimizer/SLOT` and,
+with `admit_after`, `admission_counts` (uint8). Rows are in the order of their keys' hashes, so the arrays do not depend
+on the number of groups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from paramserver.wire.layout import FLOAT
+from paramserver.wire.tables.keys import hashed, unhashed
+from paramserver.wire.tables.optimizers import slot_columns
+from paramserver.wire.tables.pages import PAGE_BYTES, STEP, Page
+from paramserver.wire.tables.spec import COUNTERS_PER_BLOCK, TableSpec
+from paramserver.worker.checkpoint.file_arrays import FileArray, Spool
+from paramserver.worker.errors import CheckpointError
+
+TABLES = "tables/"
+KEYS, WEIGHTS, LAST_STEP, COUNTS = "keys", "weights", "last_step", "admission_counts"
+DIGESTS = "paramserver.digests"
+"""The key of the tables' digests in the metadata of an export."""
+_CORRUPT = "the file is corrupt"
+
+
+def array_name(table: str, column: str) -> str:
+    return f"{TABLES}{table}/{column}"
+
+
+def _value_columns(spec: TableSpec) -> dict[str, slice]:
+    slots = slot_columns(spec.optimizer, spec.dim)
+    return {WEIGHTS: slice(0, spec.dim), **{f"optimizer/{name}": columns for name, columns in slots.items()}}
+
+
+def _forms(spec: TableSpec) -> dict[str, tuple[tuple[int, ...], np.dtype[Any]]]:
+    """The shape of one row, and the type, of each array."""
+    forms: dict[str, tuple[tuple[int, ...], np.dtype[Any]]] = {KEYS: ((), STEP), LAST_STEP: ((), STEP)}
+    forms |= {name: ((columns.stop - columns.start,), FLOAT) for name, columns in _value_columns(spec).items()}
+    return forms | ({COUNTS: ((COUNTERS_PER_BLOCK,), np.dtype(np.uint8))} if spec.counted else {})
+
+
+@dataclass(frozen=True, slots=True)
+class SavedTable:
+    """`columns` and `digests` are keyed by the last part of the arrays' names. An export has only keys and weights."""
+
+    spec: TableSpec
+    updates: int
+    columns: Mapping[str, FileArray]
+    digests: Mapping[str, str]
+
+    @property
+    def nbytes(self) -> int:
+        return sum(array.nbytes for array in self.columns.values())
+
+    def named(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """`columns` or `digests`, under the names that they have in a file."""
+        return {array_name(self.spec.name, column): value for column, value in values.items()}
+
+    def pages(self) -> Iterator[Page]:
+        """At least one page. Raises CheckpointError."""
+        columns, size = self.columns, max(1, PAGE_BYTES // (16 + 4 * self.spec.width))
+
+        def page(start: int, stop: int, **blocks: Any) -> Page:
+            values = np.concatenate([columns[name].read(start, stop) for name in _value_columns(self.spec)], axis=1)
+            keys, steps = columns[KEYS].read(start, stop), columns[LAST_STEP].read(start, stop)
+            return Page(hashed(keys), steps, values, updates=self.updates, **blocks)
+
+        for start in range(0, max(1, len(columns[KEYS])), size):
+            yield page(start, start + size)
+        size = PAGE_BYTES // COUNTERS_PER_BLOCK
+        for start in range(0, self.spec.buckets * self.spec.bucket_blocks, size):
+            yield page(0, 0, first_block=start, blocks=columns[COUNTS].read(start, start + size))
+
+
+async def spooled(
+    spec: TableSpec, pages: AsyncIterator[Page], directory: Path, arrived: Callable[[int], None], *, weights_only: bool
+) -> SavedTable:
+    """Write pages, in ascending order, to temporary files in `directory`. Raises CheckpointError."""
+
+    def append(page: Page) -> int:
+        found = {KEYS: unhashed(page.hashes), LAST_STEP: page.steps, COUNTS: page.blocks}
+        found |= {name: page.values[:, columns] for name, columns in _value_columns(spec).items()}
+        for name, spool in spools.items():
+            spool.append(found[name])
+        return sum(found[name].nbytes for name in spools)
+
+    forms, updates = _forms(spec), 0
+    try:
+        spools = {name: Spool(directory, *forms[name]) for name in ((KEYS, WEIGHTS) if weights_only else forms)}
+        async for page in pages:
+            updates = max(updates, page.updates)
+            arrived(await asyncio.to_thread(append, page))
+    except OSError as error:
+        cause = f"the rows of table {spec.name!r} could not be written to {str(directory)!r}: {error.strerror or error}"
+        raise CheckpointError(cause, "nothing was changed") from None
+    digests = {name: spool.digest.hexdigest() for name, spool in spools.items()}
+    return SavedTable(spec, updates, {name: spool.array() for name, spool in spools.items()}, digests)
+
+
+def verified(
+    spec: TableSpec, step: int, updates: Any, arrays: dict[str, Any], digests: Mapping[str, Any], *, finite: bool
+) -> SavedTable:
+    """Take a table out of the arrays of a file, and check all of it. Raises CheckpointError."""
+    if type(updates) is not int or not 0 <= updates <= step:
+        raise CheckpointError(f"table {spec.name!r} has an invalid number of updates", _CORRUPT)
+    columns: dict[str, FileArray] = {}
+    for column, (row_shape, dtype) in _forms(spec).items():
+        name = array_name(spec.name, column)
+        if not isinstance(array := arrays.pop(name, None), FileArray):
+            raise CheckpointError(f"array {name!r} is missing", "the file was truncated, or changed by another program")
+        rows = spec.buckets * spec.bucket_blocks if column == COUNTS else (*columns.get(KEYS, array).shape, 0)[0]
+        if (array.shape, array.dtype) != ((rows, *row_shape), dtype):
+            received = f"{array.shape} {array.dtype.name}"
+            raise CheckpointError(f"array {name!r}: expected {(rows, *row_shape)} {dtype.name}, received {received}")
+        if array.digest() != digests.get(name):
+            raise CheckpointError(f"array {name!r} has changed since it was saved: its digest differs", _CORRUPT)
+        columns[column] = array
+    table = SavedTable(spec, updates, columns, {column: digests[array_name(spec.name, column)] for column in columns})
+    last = -1
+    for page in (page for page in table.pages() if len(page.hashes)):
+        if int(page.hashes[0]) <= last or not (page.hashes[1:] > page.hashes[:-1]).all():
+            raise CheckpointError(f"the keys of table {spec.name!r} are repeated or out of order", _CORRUPT)
+        if not 0 <= page.steps.min() <= page.steps.max() <= step:
+            raise CheckpointError(f"a row of table {spec.name!r} has an invalid step", _CORRUPT)
+        if finite and not np.isfinite(page.values).all():
+            key = unhashed(page.hashes)[np.isfinite(page.values).all(axis=1).argmin()]
+            hint = "only a model with non_finite=ALLOW accepts such values"
+            raise CheckpointError(f"table {spec.name!r}: the row of key {key} is not finite", hint)
+        last = int(page.hashes[-1])
+    return table

@@ -1,0 +1,128 @@
+"""Reads the stored rows of a pinned model in pages, from any replica (R4 pinned-step).
+
+Pages are the same on every replica, so a read that loses its server resumes on another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, cast
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.checksum import crc32c
+from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.frames import BlockFrame
+from paramserver.wire.lanes import VERSION as LANE
+from paramserver.wire.table_frames import pack_keys
+from paramserver.wire.tables.batches import Batch
+from paramserver.wire.tables.pages import Page
+from paramserver.worker.cluster.catalogue import Shard
+from paramserver.worker.errors import Gone, ProtocolError
+from paramserver.worker.pull.blocks import ChecksumMismatch
+from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, Want, _Order, _Silent
+
+GONE_RETRIES, GONE_RETRY_S = 20, 0.5
+"""The reachable replicas may not have applied the pin yet, or may have been restored from a later snapshot."""
+SILENCE_S = 5.0
+"""Before its first page a replica orders the rows, so it gets longer than in a pull."""
+
+
+@dataclass(slots=True)
+class _Exchange:
+    request: pb.LookupRequest
+    response: BlockFrame | None = None
+
+
+class PageReader(Puller):
+    """For one model. Its calls have no time limit: the caller cancels them."""
+
+    async def pages(
+        self, table: int, version: int, *, since: int | None = None, state: bool = True
+    ) -> AsyncIterator[Page]:
+        """The rows of the table at that position, in ascending order of their hashes, with at least one page.
+
+        `version` must be pinned. With `since`, only the changes of that step and later ones, including evictions.
+        Without `state`, only weights. Raises Gone if the pin has ended or `since` is too old."""
+        model = self._model()
+        spec = model.spec.tables[table]
+        for part in range(model.parts):
+            start = 0 if spec.part(part, model.parts) else None
+            while start is not None:
+                wanted = pb.PageRequest(table=table, start=start, since=since, state=state)
+                frame = await self._pinned(part, version, wanted)
+                try:
+                    page = Page.decode(spec, frame.payload)
+                except ValueError as error:
+                    raise ProtocolError(f"a server sent an invalid page: {error}") from None
+                start = page.next
+                yield page
+
+    async def part_versions(self) -> list[int]:
+        """The current version of each part, confirmed by a majority."""
+        model = self._model()
+        keys = pack_keys([Batch.empty(table).hashes for table in model.spec.tables])
+        options = {"min_version": 0, "linearizable": True, "keys": keys}
+        return [(await self._ask(part, **options)).version for part in range(model.parts)]
+
+    async def _pinned(self, part: int, version: int, wanted: pb.PageRequest) -> BlockFrame:
+        for attempt in itertools.count():
+            try:
+                frame = await self._ask(part, version=version, page=wanted, lane=LANE)
+                break
+            except Gone as gone:
+                if attempt == GONE_RETRIES or "not since" in gone.cause:
+                    raise
+            await asyncio.sleep(GONE_RETRY_S)
+        if frame.version != version:
+            raise ProtocolError(f"a server sent rows of version {frame.version}", f"expected version {version}")
+        return frame
+
+    async def _ask(self, part: int, **options: Any) -> BlockFrame:
+        model, block = self._model(), self._layout.blocks + part
+        shard = model.shards[part]
+        exchange = _Exchange(
+            pb.LookupRequest(
+                cluster=self._cluster.identity,
+                group=shard.group,
+                model=model.model,
+                generation=model.generation,
+                placement_epoch=model.placement_epoch,
+                block=block,
+                **options,
+            )
+        )
+        await self._piece(shard, {block}, _Order(Want(), cast(Any, exchange), {}))
+        self.problems.pop(shard.group, None)
+        assert exchange.response is not None
+        return exchange.response
+
+    def _candidates(self, group: int, asked: set[str]) -> list[str]:
+        # Each replica sorts the rows that it serves, so one replica serves all pages for as long as it responds.
+        candidates = super()._candidates(group, asked)
+        return [self._last[group]] if self._last.get(group) in candidates else candidates
+
+    @cached_property
+    def _last(self) -> dict[int, str]:
+        return {}
+
+    async def _attempt(self, address: str, shard: Shard, missing: set[int], order: _Order, silence_s: float) -> None:
+        exchange, request = cast(_Exchange, order.target), pb.LookupRequest()
+        request.CopyFrom(exchange.request)
+        silence_s = max(silence_s, SILENCE_S)
+        async with contextlib.aclosing(self._network.pull(address, request, ATTEMPT_TIMEOUT_S)) as frames:
+            try:
+                async with asyncio.timeout(silence_s):
+                    frame = await anext(frames, None)
+            except TimeoutError:
+                raise _Silent(f"{address} sent nothing for {silence_s:.2g} s") from None
+            if frame is None:
+                raise Refusal(Reason.NOT_READY, f"{address} ended the read early")
+            if crc32c(frame.payload) != frame.crc:
+                raise ChecksumMismatch(f"rows of version {frame.version} arrived corrupt", "they are requested again")
+            exchange.response = replace(frame, payload=bytes(frame.payload))
+        self._last[shard.group] = address
