@@ -30,6 +30,7 @@ from paramserver.wire.tables.spec import TableSpec
 from paramserver.wire.tls import Tls
 from paramserver.worker.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
 from paramserver.worker.calls import Calls
+from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster, Discovery, Watchers
@@ -343,8 +344,9 @@ class Client(ClientLocks, ModelAdmin):
                 reports the norm. All ranks must pass the same value. It needs parameter groups, so a new model gets one
                 group.
             initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
-                `keys.shape + (dim,)`, or a function that returns an iterator of such pairs. They are used together with
-                `initial`. All other keys start from the table's random values.
+                `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors
+                file. They are used together with `initial`.
+                All other keys start from the table's random values.
 
         Returns:
             A handle, once the model has its initial weights and the rank is claimed.
@@ -410,6 +412,7 @@ class Client(ClientLocks, ModelAdmin):
             plan_of(spec.named(name), plan, None)  # before a model is created
         if spec is not None and not spec.tensors and initial is None:
             initial = {}
+        initial_rows = with_files_opened(initial_rows, () if spec is None else spec.tables)
         check_initial_rows(initial_rows, () if spec is None else spec.tables, with_initial=initial is not None)
         push, back = gradient_codec_of("codec", codec), codec_of("weights_codec", weights_codec)
         if rank is not None:

@@ -33,6 +33,7 @@ from paramserver.admin.backup_folder import (
     StoredVersion,
     Unfinished,
 )
+from paramserver.admin.backup_tables import part_digests
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
 from paramserver.wire import clocks
@@ -325,7 +326,8 @@ class _Compared:
 
 
 def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
-    model, layout, found = client.describe(checkpoint.spec.name).model, Layout(checkpoint.spec), _Compared()
+    described, layout, found = client.describe(checkpoint.spec.name), Layout(checkpoint.spec), _Compared()
+    model, parts = described.model, part_digests(checkpoint, described.parts)
     answers = status.ask_cluster(list(client.nodes.values()), blocks=True, model=model)
     unfinished = checkpoint.unfinished
     updated = blocks_in(unfinished.blocks if unfinished is not None else ())
@@ -333,12 +335,13 @@ def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
         version, weights = checkpoint.step, checkpoint.weights
         if unfinished is not None and block in updated:
             version, weights = version + 1, unfinished.weights
-        slots = () if layout.holds_buffers(block) else checkpoint.slots
-        arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *slots)]
-        scalars = checkpoint.scalars[block, : len(first_scalars(layout, block))]  # the file pads shorter rows
-        if checkpoint.spec.mode.asynchronous:
-            version = sum(clocks.in_scalars(checkpoint.spec, tuple(scalars)))
-        right = block_digest(version, arrays, scalars.tolist()).hex()
+        if (right := parts.get(block)) is None:
+            slots = () if layout.holds_buffers(block) else checkpoint.slots
+            arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *slots)]
+            scalars = checkpoint.scalars[block, : len(first_scalars(layout, block))]  # the file pads shorter rows
+            if checkpoint.spec.mode.asynchronous:
+                version = sum(clocks.in_scalars(checkpoint.spec, tuple(scalars)))
+            right = block_digest(version, arrays, scalars.tolist()).hex()
         for node, state in replicas.items():
             if state.version != version:
                 found.trained |= state.version > version

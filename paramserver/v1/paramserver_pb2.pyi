@@ -2279,6 +2279,7 @@ class LookupRequest(google.protobuf.message.Message):
     LINEARIZABLE_FIELD_NUMBER: builtins.int
     BOUNDED_MS_FIELD_NUMBER: builtins.int
     KEYS_FIELD_NUMBER: builtins.int
+    PAGE_FIELD_NUMBER: builtins.int
     LANE_FIELD_NUMBER: builtins.int
     LANE_KEY_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
@@ -2296,6 +2297,10 @@ class LookupRequest(google.protobuf.message.Message):
     """little-endian: a u64 count per table, then each table's u64 hashes in ascending order"""
     lane: builtins.int
     lane_key: builtins.bytes
+    @property
+    def page(self) -> global___PageRequest:
+        """in place of keys, with a pinned version: the response is one page of stored rows"""
+
     def __init__(
         self,
         *,
@@ -2310,14 +2315,45 @@ class LookupRequest(google.protobuf.message.Message):
         linearizable: builtins.bool = ...,
         bounded_ms: builtins.int = ...,
         keys: builtins.bytes = ...,
+        page: global___PageRequest | None = ...,
         lane: builtins.int = ...,
         lane_key: builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["min_version", b"min_version", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_version", b"min_version", "model", b"model", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_version", b"min_version", "model", b"model", "page", b"page", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
 
 global___LookupRequest = LookupRequest
+
+@typing.final
+class PageRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TABLE_FIELD_NUMBER: builtins.int
+    START_FIELD_NUMBER: builtins.int
+    SINCE_FIELD_NUMBER: builtins.int
+    STATE_FIELD_NUMBER: builtins.int
+    table: builtins.int
+    """its position in the spec"""
+    start: builtins.int
+    """the lowest hash"""
+    since: builtins.int
+    """only the rows and evictions of this step and later ones"""
+    state: builtins.bool
+    """with optimizer state and admission counts"""
+    def __init__(
+        self,
+        *,
+        table: builtins.int = ...,
+        start: builtins.int = ...,
+        since: builtins.int | None = ...,
+        state: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_since", b"_since", "since", b"since"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_since", b"_since", "since", b"since", "start", b"start", "state", b"state", "table", b"table"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_since", b"_since"]) -> typing.Literal["since"] | None: ...
+
+global___PageRequest = PageRequest
 
 @typing.final
 class LoadRowsRequest(google.protobuf.message.Message):

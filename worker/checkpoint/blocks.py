@@ -3,12 +3,14 @@
 A job that ends in the middle of a step leaves some blocks at the pinned version and the others one version earlier (S6
 two-versions). The servers keep the earlier weights of the updated blocks, but not their earlier optimizer state. Such a
 model is therefore read as it is: the weights of the last complete step, and the updates that were already applied.
+Tables do keep all of their previous step, so they are read at the last complete step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
@@ -18,9 +20,11 @@ from paramserver.wire.block_runs import runs_of
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.records import Record
 from paramserver.worker.checkpoint.contents import Unfinished, initial_scalars
+from paramserver.worker.checkpoint.tables import SavedTable, spooled
 from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.pull.puller import Puller, Want
+from paramserver.worker.tables.pages import PageReader
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +37,7 @@ class Blocks:
     scalars: npt.NDArray[np.float64]
     records: tuple[Record, ...]
     unfinished: Unfinished | None
+    tables: tuple[SavedTable, ...]
 
 
 class BlockReader:
@@ -46,8 +51,13 @@ class BlockReader:
         *,
         weights_only: bool,
         pin: int = 0,
+        pages: PageReader,
+        directory: Path,
     ) -> None:
-        """`pin`: its number, by which an asynchronous model is read in place of a version (Y4 one-moment)."""
+        """`pin`: its number, by which an asynchronous model is read in place of a version (Y4 one-moment).
+        `directory`: for the temporary files that receive the rows of tables."""
+        self._pages = pages
+        self._directory = directory
         self._pin = pin if layout.spec.mode.asynchronous else 0
         self._layout = layout
         self._puller = puller
@@ -57,15 +67,18 @@ class BlockReader:
         self.total_bytes = FLOAT.itemsize * (layout.elements + self._slots * layout.trained_elements)
 
     async def versions(self) -> list[int]:
-        """Return the current version of each block, without transferring weights."""
+        """Return the current version of each block, then of each part of the tables. No weights are transferred."""
         found = await self._puller(lambda _: None).versions(consistency=LINEARIZABLE)
-        return [found[block] for block in range(self._layout.blocks)]
+        parts = await self._pages.part_versions() if self._layout.spec.tables else []
+        return [found[block] for block in range(self._layout.blocks)] + parts
 
     async def read(self, step: int, arrived: Callable[[int], None], updated: Collection[int] = ()) -> Blocks:
         """Read version `step`, waiting for it if necessary. `updated`: the blocks that are one version further."""
         layout, puller = self._layout, self._puller(arrived)
+        tables = [await self._table(position, step, arrived) for position in range(len(layout.spec.tables))]
+        updated = [block for block in updated if block < layout.blocks]
         weights, *slots = (np.zeros(layout.elements, FLOAT) for _ in range(1 + self._slots))
-        scalars, tracked = initial_scalars(layout), False
+        scalars, tracked = initial_scalars(layout), not layout.blocks
         ticks: dict[int, clocks.Clocks] = {}
 
         async def pinned(version: int, blocks: Collection[int], into: Flat) -> None:
@@ -91,4 +104,13 @@ class BlockReader:
         records = await self._values.all(steps) if tracked and not self._weights_only else ()
         if self._pin:
             step = min(map(sum, ticks.values()))
-        return Blocks(step, weights, tuple(slots), scalars, records, unfinished)
+        return Blocks(step, weights, tuple(slots), scalars, records, unfinished, tuple(tables))
+
+    async def _table(self, position: int, step: int, arrived: Callable[[int], None]) -> SavedTable:
+        def written(size: int) -> None:
+            self.total_bytes += size  # the size of a table is known only at its end
+            arrived(size)
+
+        pages = self._pages.pages(position, step, state=not self._weights_only)
+        spec = self._layout.spec.tables[position]
+        return await spooled(spec, pages, self._directory, written, weights_only=self._weights_only)

@@ -7,6 +7,7 @@ of each array. Version 2 is written only for a model with parameter groups or tr
 arrays, shorter rows of numbers are padded with zeros, and `state/N` holds the bytes of the N-th record.
 Version 3 is written only for an unfinished step: `unfinished/N` holds the next weights of a run of blocks from N on.
 Version 5 is written only for an asynchronous model: each row of numbers ends with the block's clocks.
+Version 6 is written only for a model with tables, whose arrays stay in the file (`tables.py`).
 Invariants: `unpacked(packed(c)) == c`; what `unpacked` returns has been checked against its own spec and
 digests, in full, before anything else is done with it; it raises only CheckpointError. Must not know: clusters, file
 formats (`files.py`).
@@ -31,16 +32,19 @@ from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.records import Record
 from paramserver.wire.runs import names_of
 from paramserver.wire.spec import Codec, Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
+from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.checkpoint.tables import SavedTable, verified
 from paramserver.worker.errors import CheckpointError
 
 KIND = "paramserver checkpoint"
-VERSION = 5
+VERSION = 6
 OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 32 << 20
 """Of the JSON text: 65,536 tensors with names of 200 characters fit."""
 
-Arrays: TypeAlias = dict[str, npt.NDArray[Any]]
+Arrays: TypeAlias = dict[str, Any]
+"""NumPy arrays, and a `FileArray` for each array of a table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +74,7 @@ class Checkpoint:
     origin: str = ""
     records: tuple[Record, ...] = ()
     unfinished: Unfinished | None = None
+    tables: tuple[SavedTable, ...] = ()
 
     @property
     def nbytes(self) -> int:
@@ -79,7 +84,7 @@ class Checkpoint:
 def initial_scalars(layout: Layout) -> npt.NDArray[np.float64]:
     """The numbers of all blocks before the first update, a row per block, padded with zeros."""
     rows = [first_scalars(layout, block) for block in range(layout.blocks)]
-    scalars = np.zeros((layout.blocks, max(map(len, rows))), np.float64)
+    scalars = np.zeros((layout.blocks, max(map(len, rows), default=0)), np.float64)
     for block, row in enumerate(rows):
         scalars[block, : len(row)] = row
     return scalars
@@ -108,6 +113,7 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     if checkpoint.spec.mode.asynchronous:
         version = 5
     arrays = {name: np.ascontiguousarray(values).reshape(values.shape) for name, values in arrays.items()}
+    digests = {name: _digest(values) for name, values in arrays.items()}
     text = {
         "kind": KIND,
         "version": version,
@@ -115,12 +121,17 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
         "step": checkpoint.step,
         "learning_rates": [list(one) for one in checkpoint.rates],
         "origin": checkpoint.origin,
-        "digests": {name: _digest(values) for name, values in arrays.items()},
+        "digests": digests,
     }
     if checkpoint.records:
         text["records"] = [[one.key, one.rank, one.step, len(one.value)] for one in checkpoint.records]
     if unfinished is not None:
         text["unfinished"] = [list(run) for run in unfinished.blocks]
+    if checkpoint.tables:
+        text |= {"version": 6, "table_updates": [table.updates for table in checkpoint.tables]}
+    for table in checkpoint.tables:
+        arrays |= table.named(table.columns)
+        digests |= table.named(table.digests)
     return arrays, json.dumps(text)
 
 
@@ -165,6 +176,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         numbers = [step, *(at for at, _ in rates), *(number for owner in owners for number in owner[1:])]
         updated = tuple((first, count) for first, count in said.get("unfinished", ()))
         numbers += [number for run in updated for number in run]
+        table_updates = list(zip(spec.tables, said.get("table_updates", ()), strict=True))
         sound = all(type(one) is int and 0 <= one < STEP_MAX for one in numbers) and isinstance(digests, dict)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise CheckpointError(f"the metadata cannot be read: {error!r}"[:300], "the file is corrupt") from None
@@ -190,6 +202,8 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         raise CheckpointError("invalid blocks of an unfinished step", "the file is corrupt")
     places = _places(layout, updated)
     expected |= {name: ((place.stop - place.start,), FLOAT) for name, place in places.items()}
+    arrays, finite = dict(arrays), spec.non_finite is not NonFinite.ALLOW
+    tables = tuple(verified(table, step, updates, arrays, digests, finite=finite) for table, updates in table_updates)
     _check_arrays(arrays, expected, digests)
     unfinished = None
     if updated:
@@ -202,7 +216,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         parts.append(layout.flatten({t.name: arrays[f"{OPTIMIZER}{name}/{t.name}"] for t in trained} | buffers))
     if powers.size:
         powers = np.array(arrays[SCALARS], np.float64)
-    if spec.non_finite is not NonFinite.ALLOW:
+    if finite:
         exempt = {*buffers, *places}  # the servers check the weights of an unfinished step, block by block
         _check_finite(arrays, {name: form for name, form in expected.items() if name not in exempt})
     records = tuple(Record(*owner[:3], arrays[f"{STATE}{at}"].tobytes()) for at, owner in enumerate(owners))
@@ -216,6 +230,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         origin=origin,
         records=records,
         unfinished=unfinished,
+        tables=tables,
     )
 
 
@@ -273,6 +288,7 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
             else {"mode": spec.mode.name, "min_workers": spec.min_workers, "grace_ms": spec.grace_ms}
         ),
         **({"staleness": spec.staleness} if spec.mode is Mode.SSP else {}),
+        **({"tables": [json.loads(table.to_json()) for table in spec.tables]} if spec.tables else {}),
         **(_groups_to_json(spec) if spec.param_groups else {}),
     }
 
@@ -315,4 +331,5 @@ def _spec_from_json(said: Mapping[str, Any]) -> ModelSpec:
         min_workers=int(said.get("min_workers", 1)),
         grace_ms=int(said.get("grace_ms", 0)),
         staleness=int(said.get("staleness", 0)),
+        tables=tuple(TableSpec.from_json(json.dumps(table)) for table in said.get("tables", ())),
     )

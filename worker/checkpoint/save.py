@@ -11,7 +11,9 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
 
 from paramserver.wire.layout import Layout
 from paramserver.worker.checkpoint.blocks import BlockReader, Blocks
@@ -25,8 +27,11 @@ from paramserver.worker.concurrency.tasks import beside, first_of
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller
 from paramserver.worker.pull.replicas import Replicas
-from paramserver.worker.spec import check_no_tables, check_trained
+from paramserver.worker.spec import check_trained
+from paramserver.worker.tables.pages import PageReader
 from paramserver.worker.transport.network import Network
+
+P = TypeVar("P", bound=Puller)
 
 SAVE_TIMEOUT_S = 600.0
 """Default budget of a save."""
@@ -80,6 +85,8 @@ class Saver:
         self._puller: Puller | None = None
         self.weights_only = False
         """Whether to leave out the state of the optimizer and of the ranks."""
+        self.directory = Path()
+        """Where the rows of tables are kept until the checkpoint is written."""
         self.step: int | None = None
         self.model: Description | None = None
         """The model that is saved."""
@@ -96,7 +103,6 @@ class Saver:
         lease ended."""
         model = self.model = await self._catalogue.describe(name)
         check_trained(model.spec)
-        check_no_tables(model.spec, "saving")
         if not model.open:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until a worker has initialized it")
 
@@ -132,7 +138,6 @@ class Saver:
         version even if training stalls. As `run` otherwise."""
         self.model = model
         async with self._released(model, pin):
-            check_no_tables(model.spec, "a backup")
             self.step = pin.step
             pulling = self._pull(model, pin, progress, exact=exact)
             blocks = await beside(pulling, self._keep(model, pin))
@@ -145,6 +150,7 @@ class Saver:
             scalars=blocks.scalars,
             unfinished=blocks.unfinished,
             records=blocks.records,
+            tables=blocks.tables,
             rates=needed_rates(known, blocks.step),
             origin=f"cluster {self._cluster.identity.hex()}, model {model.model}, generation {model.generation}",
         )
@@ -201,8 +207,8 @@ class Saver:
     def _reader(self, model: Description, pin: int = 0) -> BlockReader:
         layout = Layout(model.spec)
 
-        def puller(arrived: Callable[[int], None]) -> Puller:
-            self._puller = Puller(
+        def made(kind: type[P], arrived: Callable[[int], None]) -> P:
+            self._puller = puller = kind(
                 network=self._network,
                 cluster=self._cluster,
                 routes=self._routes,
@@ -212,10 +218,18 @@ class Saver:
                 arrived=arrived,
                 unknown=lambda: self._catalogue.check_exists(model),
             )
-            return self._puller
+            return puller
 
         values = RankValues(self._network, self._cluster, self._routes, self._catalogue, model)
-        return BlockReader(layout, puller, values, weights_only=self.weights_only, pin=pin)
+        return BlockReader(
+            layout,
+            partial(made, Puller),
+            values,
+            weights_only=self.weights_only,
+            pin=pin,
+            pages=made(PageReader, lambda _: None),
+            directory=self.directory,
+        )
 
     @contextlib.asynccontextmanager
     async def _released(self, model: Description, pin: PinGrant) -> AsyncIterator[None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
@@ -23,7 +24,7 @@ from paramserver.worker.tables.arrays import check_names, pair_of
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import LeaseGone, to_error
 
-InitialRows: TypeAlias = Mapping[str, tuple[Any, Any] | Callable[[], Iterable[Any]]]
+InitialRows: TypeAlias = Mapping[str, tuple[Any, Any] | Callable[[], Iterable[Any]] | str | os.PathLike[str]]
 """By table: a pair of keys and rows, or a function that returns an iterator of such pairs or of pages. The function is
 called again if the lease is lost."""
 
@@ -37,7 +38,7 @@ def check_initial_rows(rows: InitialRows | None, tables: Sequence[TableSpec], *,
         raise InvalidArgument("initial_rows without initial", "the client that sends the initial weights sends both")
     for name, given in rows.items():
         if not callable(given) and (not isinstance(given, tuple | list) or len(given) != 2):
-            hint = "expected a pair of keys and rows, or a function that returns an iterator of such pairs"
+            hint = "expected a path, a pair of keys and rows, or a function that returns an iterator of such pairs"
             raise InvalidArgument(f"initial_rows of table {name!r}: {type(given).__name__}", hint)
 
 

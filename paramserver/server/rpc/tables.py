@@ -18,6 +18,7 @@ from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.pull import Puller, Wanted, checked
 from paramserver.server.rpc.rank_values import commit
 from paramserver.server.rpc.read_budget import WritingRoom
+from paramserver.server.rpc.table_pages import PAGES_THREAD, read_page
 from paramserver.server.shard.commands import LoadRows
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.table.shard import TableShard, buckets_of
@@ -61,6 +62,7 @@ class Lookup:
         )
         self._wanted = checked(wanted)
         self._keys = request.keys
+        self._page = request.page if request.HasField("page") else None
         self._puller = puller
         self._replicas = replicas
         self._room = room
@@ -75,9 +77,13 @@ class Lookup:
                 raise Refusal(Reason.NOT_READY, "the replica or the model was removed during the lookup")
             if not isinstance(shard, TableShard) or head.block < shard.info.layout.blocks:
                 raise invalid("block", "the part of a model's tables", head.block)
-            hashes, size = self._checked_keys(shard)
+            if self._page is None:
+                hashes, size = self._checked_keys(shard)
+                thread, work = LOOKUP_THREAD, partial(_read, shard, hashes, head)
+            else:
+                thread, work, size = PAGES_THREAD, partial(read_page, shard, self._page, head), PAYLOAD_BYTES_MAX
             async with self._room.room(size):
-                frames = await result_of(partial(replica.run, LOOKUP_THREAD, partial(_read, shard, hashes, head)))
+                frames = await result_of(partial(replica.run, thread, work))
                 if isinstance(frames, Refusal):
                     raise frames
                 for frame in frames:
