@@ -105,6 +105,7 @@ nav:
           - guide/precision.md
           - guide/diloco.md
           - guide/tables.md
+          - guide/tables-pytorch.md
           - guide/locks.md
           - guide/federated.md
           - models.md

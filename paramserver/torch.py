@@ -4,10 +4,13 @@
 try:
     import paramserver.worker.torch_group  # noqa: F401 - adds the support for process groups
     from paramserver.worker.diloco import DiLoCo as DiLoCo
+    from paramserver.worker.pytorch.embeddings import Embedding as Embedding
+    from paramserver.worker.pytorch.embeddings import EmbeddingBag as EmbeddingBag
+    from paramserver.worker.pytorch.embeddings import attach_tables as attach_tables
     from paramserver.worker.torch import DistributedOptimizer as DistributedOptimizer
 except ModuleNotFoundError as error:
     if error.name != "torch":
         raise
     raise ImportError("paramserver.torch needs PyTorch: pip install 'paramserver[torch]'") from None
 
-__all__ = ["DiLoCo", "DistributedOptimizer"]
+__all__ = ["DiLoCo", "DistributedOptimizer", "Embedding", "EmbeddingBag", "attach_tables"]

@@ -52,7 +52,8 @@ def _torch() -> ModuleType:
     """`paramserver.torch`, read with a stand-in for PyTorch and forgotten again."""
     before = dict(sys.modules)
     stand_in = MagicMock()
-    stand_in.optim.Optimizer = object
+    stand_in.optim.Optimizer = stand_in.nn.Module = stand_in.autograd.Function = object
+    stand_in._disable_dynamo = lambda function: function
     stand_in.no_grad = lambda: lambda function: function
     try:
         sys.modules.update(dict.fromkeys(("torch", "torch.distributed", "torch.nn.parallel"), stand_in))
@@ -92,7 +93,8 @@ def _members(kind: type) -> dict[str, Any]:
 
 def _own(kind: type, name: str) -> bool:
     """Whether people call it: not where another call makes the object."""
-    return name in vars(kind) and kind.__name__ in ("Spec", "TensorSpec", "Pushed", "DistributedOptimizer", "Tls")
+    called = ("Spec", "TensorSpec", "Pushed", "DistributedOptimizer", "Embedding", "EmbeddingBag", "Tls")
+    return name in vars(kind) and kind.__name__ in called
 
 
 def _member(owner: str, name: str, member: Any) -> Iterator[Entry]:

@@ -125,7 +125,7 @@ class DiLoCo:
             timeout=timeout,
             options=options,
         )
-        self._tensors = tensors = ModuleTensors(net)
+        self._tensors = tensors = ModuleTensors(net, "DiLoCo")
         own = set(map(id, net.parameters()))
         if any(one.requires_grad and id(one) not in own for group in inner.param_groups for one in group["params"]):
             raise InvalidArgument(OUTSIDE, OUTSIDE_HINT)

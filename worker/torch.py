@@ -19,8 +19,11 @@ from typing import Any, ClassVar, Literal
 import torch
 
 from paramserver.wire.frames import PushKind
+from paramserver.wire.layout import Flat
 from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OptimizerSpec, sgd
+from paramserver.wire.spec import ModelSpec
+from paramserver.wire.tables.keys import Distinct
 from paramserver.worker.client import Client
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, SpecMismatch
@@ -33,6 +36,7 @@ from paramserver.worker.pytorch.gradients import Gradients
 from paramserver.worker.pytorch.hyperparameters import Hyperparameters, check_no_state, to_torch
 from paramserver.worker.pytorch.process_group import ProcessGroup, is_distributed, wrappers_around
 from paramserver.worker.pytorch.rates import Rate
+from paramserver.worker.pytorch.tables import ModuleTables
 from paramserver.worker.pytorch.tracking import Tracker
 from paramserver.worker.pytorch.weights import Weights, named_groups
 from paramserver.worker.tensors import StagedWeights, Tensors
@@ -53,7 +57,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     """A fault-tolerant replacement for DistributedDataParallel (DDP) and the optimizer that is used with it.
 
     The servers average the gradients of all ranks, clip the mean as `clip_grad_norm_` does under DDP if `max_grad_norm`
-    is set, and run the optimizer. `track` makes a restarted worker resume the whole script. This is a context manager.
+    is set, and run the optimizer. `track` makes a restarted worker resume the whole script. It also trains the
+    module's `Embedding` and `EmbeddingBag` tables. This is a context manager.
 
     Attributes:
         model: the `paramserver.Model` on the servers. `model.step` is the next step to compute, also after a restart.
@@ -108,7 +113,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             process_group: the processes that together are one rank, all of which make the same calls. `rank` and
                 `ranks` then count groups. None uses the group of a DDP or FSDP2 module, and otherwise one process.
             **options: those of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
-                block_bytes, reject_norm, and clip_norm, which clips each rank's own gradient.
+                block_bytes, initial_rows, reject_norm, and clip_norm, which clips each rank's own gradient.
 
         Raises:
             InvalidArgument: the optimizer, an option or a tensor is not supported. The error names it.
@@ -134,7 +139,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._scale_lost = False
         """A GradScaler's step failed, so the gradients may or may not be unscaled."""
         with contextlib.ExitStack() as undo:
-            self._weights = Weights(source, None if self._stock is None else self._stock.param_groups)
+            self._tables = ModuleTables(source, optimizer, self._hyperparameters)
+            placeholders = list(self._tables.parameters.values())
+            self._weights = Weights(source, None if self._stock is None else self._stock.param_groups, placeholders)
             undo.callback(self._weights.close)
             self._connection = Connection(servers, timeout, TIMEOUT_S if self._stock is None else RESTART_TIMEOUT_S)
             undo.callback(self._connection.close)
@@ -147,7 +154,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._opened_at = self.model.step
             if self._stock is None:
                 self._rate = Rate(self._client, self.model, timeout)
-                super().__init__(list(self._weights.parameters.values()), self._rate.defaults())
+                super().__init__([*self._weights.parameters.values(), *placeholders], self._rate.defaults())
             else:
                 # The groups are shared, so a scheduler may be attached to either optimizer.
                 super().__init__(self._stock.param_groups, self._stock.defaults)
@@ -159,7 +166,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 watch=overlap and (self._piecewise or self._stock is not None),
                 accumulated=self._accumulated,
                 begin=self._begin_early,
+                tables=self._tables.parameters,
             )
+            undo.enter_context(self._tables.attach(self._read_rows, self._gradients.note))
             self._closing = undo.pop_all()
         self.model._between_steps = self.begin_step
         self._thread = threading.get_ident()
@@ -175,16 +184,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
         options: dict[str, Any],
     ) -> Model:
         rank, ranks = rank_from_environment(rank, ranks)
+        tensors, rows = self._weights.specs(), options.pop("initial_rows", None)
+        if "tables" in options:
+            raise InvalidArgument("tables= is not an option", "put a paramserver.torch.Embedding into the module")
 
-        def open_with(**optimizers: Any) -> Model:
+        def open_with(found: ModelSpec | None = None, **optimizers: Any) -> Model:
             return self._client.model(
                 name,
-                self._weights.specs(),
+                tensors,
                 ranks=ranks,
                 rank=rank,
                 initial=self._weights.values if rank in (0, "any") else None,
                 timeout=self._timeout,
                 max_grad_norm=max_grad_norm,
+                **self._tables.creation(rows, sends=rank in (0, "any") or not tensors, found=found),
                 **optimizers,
                 **options,
             )
@@ -200,7 +213,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if found is None or len(found.param_groups) != len(groups) or found.optimizer.kind != groups[0].kind:
                 raise
         # Every step carries its hyperparameters, so those that the model was created with do not matter.
-        return once_free(lambda: open_with(optimizer=found.optimizer, param_groups=found.param_groups))
+        return once_free(lambda: open_with(found, optimizer=found.optimizer, param_groups=found.param_groups))
 
     # --- what training loops call
 
@@ -447,7 +460,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
     ) -> None:
         self.close()
 
-    # --- during the backward pass
+    # --- during the forward and backward pass
+
+    def _read_rows(self, table: str, keys: Distinct) -> Flat:
+        rows: Flat
+        try:
+            rows = self.model.tables[table].lookup(keys, timeout=self._timeout)
+        except Gone:
+            if not self._replaying:
+                raise
+            # The result of a repeated step is discarded, and `_rewind` has warned about its loss.
+            rows = self.model.tables[table].lookup(keys, min_version=self.model.step, timeout=self._timeout)
+        return rows
 
     def _accumulated(self) -> None:
         self._scale_lost = False
@@ -459,8 +483,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if not (self._piecewise and model._engine.can_hold):
             return None
         self._sent_with = self._settings()
-        hyperparameters = self._hyperparameters_now()
-        return model._calls.result(model._start_begin(None, self._received, hyperparameters, hold=True))
+        hyperparameters, rates = self._hyperparameters_now(), self._tables.rates(self.param_groups)
+        return model._calls.result(model._start_begin(None, self._received, hyperparameters, rates, hold=True))
 
     def _withdraw(self, timeout: float | None) -> None:
         """Take back what was sent early. That makes every rank send the step again, so it must stay rare."""
@@ -489,6 +513,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         gradients, scaled = self._gradients, hasattr(self, "found_inf")
         scale, overflow = getattr(self, "grad_scale", None), bool(getattr(self, "found_inf", False))
         if not self._started and wrappers_around(self._weights.parameters.values()):
+            if self._tables.specs:
+                raise InvalidArgument("DistributedDataParallel does not support embedding tables", "remove the wrapper")
             gradients.stop_watching()  # each DDP process is a rank, and DDP replaces the gradients with their mean
         if overflow and self._stock is None:
             return None
@@ -506,35 +532,39 @@ class DistributedOptimizer(torch.optim.Optimizer):
         names = self._with_gradients()
         if scale is not None and not overflow:
             inverse = scale.double().reciprocal().float()
-            for parameter in self._weights.parameters.values():
+            for parameter in (*self._weights.parameters.values(), *self._tables.parameters.values()):
                 if parameter.grad is not None:
                     parameter.grad.mul_(inverse.to(parameter.grad.device))
+        rows = self._tables.rows(self._unused)
         if (opened := gradients.open) is not None:
             late = [name for name in opened.missing if name in names]  # accumulated under no_sync(), or set by hand
             gradients.fill(opened.buffer, late)
             for name in late:
                 opened.put(name)
-            return opened.finish(partial=True, timeout=timeout, buffers=buffers)
-        return self._push(names, buffers, timeout, skip=overflow or self._replaying)
+            return opened.finish(partial=True, timeout=timeout, buffers=buffers, rows=rows or None)
+        return self._push(names, rows, buffers, timeout, skip=overflow or self._replaying)
 
     def _push(
-        self, names: set[str], buffers: Mapping[str, Any], timeout: float | None, *, skip: bool
+        self, names: set[str], rows: Mapping[str, Any], buffers: Mapping[str, Any], timeout: float | None, *, skip: bool
     ) -> Future[Tensors]:
         """Push the whole step at once. A step that is repeated only fetches the result that it had."""
         model, hyperparameters = self.model, self._hyperparameters_now()
-        if skip or not names:
+        rates = self._tables.rates(self.param_groups)
+        if skip or not (names or rows):
             kind = PushKind.SKIP if skip else PushKind.EMPTY
-            return model._push_pull_without_gradient(kind, timeout, self._received, hyperparameters, buffers)
+            return model._push_pull_without_gradient(kind, timeout, self._received, hyperparameters, buffers, rates)
         buffer = self._gradients.buffer(model.buffer)
         self._gradients.fill(buffer, list(names))
-        whole = len(names) == len(self._weights.parameters)
+        whole = bool(names) and len(names) == len(self._weights.parameters)
         return model.push_pull(
             buffer if whole else {name: buffer[name] for name in names},
-            partial=not whole and self._stock is not None,
+            partial=(not whole and self._stock is not None) or not names or len(rows) < len(self._tables.specs),
             timeout=timeout,
             out=self._received,
             hyperparameters=hyperparameters,
             buffers=buffers,
+            rows=rows or None,
+            table_rates=rates,
         )
 
     def _with_gradients(self) -> set[str]:
@@ -584,7 +614,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         parameters, buffers = weights.changed()
         if not parameters:
             return buffers
-        if not self._started and not self._opened_at:
+        if not self._started and not self._opened_at and not self._tables.specs:  # replacing a model drops its rows
             if self._tracker is not None:
                 self._tracker.wait()
             loading.make_initial(self._client, model, weights, self._timeout)

@@ -42,7 +42,7 @@ class GroupOptimizer(DistributedOptimizer):
         **options: Any,
     ) -> None:
         module = named_parameters if isinstance(named_parameters, torch.nn.Module) else _from_pairs(named_parameters)
-        tensors = ModuleTensors(module)
+        tensors = ModuleTensors(module, "training with DDP, FSDP2 or a process group")
         if isinstance(optimizer, OptimizerSpec):
             optimizer = to_torch(optimizer, list(tensors.parameters.values()))
         self._stock, self._hyperparameters = optimizer, Hyperparameters(optimizer)

@@ -30,6 +30,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from paramserver.worker.client import Client
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.pytorch.embeddings import check_no_tables
 from paramserver.worker.pytorch.stateful import random_state, set_random_state
 from paramserver.worker.torch import DistributedOptimizer
 
@@ -248,6 +249,7 @@ class Trainer(transformers.Trainer):
         return self._progress.epoch, self._progress.batches
 
     def _connect(self) -> DistributedOptimizer:
+        check_no_tables(self.model, "the Trainer")  # its checkpoints would lack the rows
         self.create_optimizer()  # an override may set the attribute without returning it
         stock = self.optimizer
         self.optimizer = self._distributed = optimizer = DistributedOptimizer(

@@ -31,6 +31,7 @@ from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.lightning import checks, metrics
 from paramserver.worker.lightning.collectives import Collectives
 from paramserver.worker.lightning.progress import Progress
+from paramserver.worker.pytorch.embeddings import check_no_tables
 from paramserver.worker.torch import DistributedOptimizer
 
 log = logging.getLogger("paramserver")
@@ -167,6 +168,7 @@ class ParamServerStrategy(ParallelStrategy):
         self._phase = own[:16]  # results that are stored for other weights do not apply
 
     def _setup_fit(self, trainer: pl.Trainer, progress: Progress) -> None:
+        check_no_tables(self.lightning_module, "the Lightning strategy")  # its checkpoints would lack the rows
         if checkpoint := trainer._checkpoint_connector._loaded_checkpoint:
             checks.check_checkpoint(self._client, self._name, trainer.ckpt_path, checkpoint.get("global_step", 0))
             trainer._checkpoint_connector._loaded_checkpoint = {}  # the servers' state is more complete

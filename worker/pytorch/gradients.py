@@ -39,10 +39,13 @@ class Gradients:
         watch: bool,
         accumulated: Callable[[], None],
         begin: Callable[[], Handover | None],
+        tables: Mapping[str, torch.nn.Parameter],
     ) -> None:
         """`watch`: whether to reject changes and send early. `accumulated` is called for every gradient. `begin` opens
-        a held step, or returns None if that is not possible."""
-        self._parameters = parameters
+        a held step, or returns None if that is not possible. `tables`: the placeholders of tables, whose gradients are
+        reported through `note` and never sent early."""
+        self._parameters = {**parameters, **tables}
+        self._tables = tables
         self._watch = watch
         self._accumulated = accumulated
         self._begin = begin
@@ -65,8 +68,8 @@ class Gradients:
 
     def _register(self) -> None:
         for name, parameter in self._parameters.items():
-            if parameter.requires_grad and name not in self._hooks:
-                hook = functools.partial(self._hook, name)
+            if parameter.requires_grad and name not in self._hooks and name not in self._tables:
+                hook = functools.partial(self.note, name)
                 self._hooks[name] = parameter.register_post_accumulate_grad_hook(hook)
 
     def close(self) -> None:
@@ -75,13 +78,13 @@ class Gradients:
         self._hooks.clear()
 
     @torch.no_grad()
-    def _hook(self, name: str, parameter: torch.Tensor) -> None:
+    def note(self, name: str, parameter: torch.Tensor) -> None:
         """Called by the backward pass, on any thread."""
         with self._lock:
             self._accumulated()
             if not self._watch:
                 return
-            self.irregular |= self._seen.pop(name, None) is not None
+            self.irregular |= self._seen.pop(name, None) is not None and name not in self._tables
             if self.local or parameter.grad is None:
                 return
             gradient = _dense(name, parameter.grad)
@@ -90,10 +93,11 @@ class Gradients:
                     f"tensor {name!r}: received a gradient while the step before is in flight",
                     "step() again completes it; then compute the next gradients",
                 )
-            if self._streams and self.open is None and not self.irregular:
+            early = not self.irregular and name not in self._tables
+            if self._streams and self.open is None and early:
                 self.open = self._begin()
                 self._streams = self.open is not None
-            if self.open is not None and not self.irregular:
+            if self.open is not None and early:
                 self.fill(self.open.buffer, [name])
                 self.open.put(name)
             self._seen[name] = _Seen(gradient, gradient._version, fingerprint(gradient))

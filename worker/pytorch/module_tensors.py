@@ -8,6 +8,7 @@ import torch
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.pytorch.embeddings import check_no_tables
 from paramserver.worker.pytorch.process_group import check_supported, reshard
 
 _WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
@@ -15,10 +16,11 @@ _WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
 
 
 class ModuleTensors:
-    def __init__(self, module: torch.nn.Module) -> None:
-        """Collect what the module's state dict contains. Raises InvalidArgument."""
+    def __init__(self, module: torch.nn.Module, feature: str) -> None:
+        """Collect the tensors of the state dict. `feature` names the caller in errors. Raises InvalidArgument."""
         if not isinstance(module, torch.nn.Module):
             raise InvalidArgument(f"net {type(module).__name__}", "expected a torch.nn.Module")
+        check_no_tables(module, feature)
         self.module = module
         self._places: dict[str, tuple[torch.nn.Module, str]] = {}
         self.aliases: dict[str, list[str]] = {}

@@ -31,12 +31,15 @@ _open: weakref.WeakSet[Weights] = weakref.WeakSet()
 
 
 class Weights:
-    def __init__(self, source: Any, groups: Sequence[Mapping[str, Any]] | None = None) -> None:
+    def __init__(
+        self, source: Any, groups: Sequence[Mapping[str, Any]] | None = None, tables: Sequence[torch.Tensor] = ()
+    ) -> None:
         """Collect the tensors. Raises InvalidArgument.
 
         Args:
             source: a module, or pairs of name and parameter.
             groups: the optimizer's parameter groups; None trains all parameters as one.
+            tables: the placeholders of embedding tables, which are left out.
         """
         self._module = source if isinstance(source, torch.nn.Module) else None
         self._places: dict[str, tuple[torch.nn.Module, str]] = {}
@@ -49,8 +52,10 @@ class Weights:
                 f"{len(missing)} parameters of the optimizer are not in the module",
                 "pass a module that contains all of them, such as a torch.nn.ModuleDict",
             )
-        trained = ((name, one) for name, one in found.items() if groups is None or id(one) in group_of)
-        self.parameters = checked(trained)
+        placeholders = set(map(id, tables))
+        found = {name: one for name, one in found.items() if id(one) not in placeholders}
+        trained = [(name, one) for name, one in found.items() if groups is None or id(one) in group_of]
+        self.parameters = checked(trained) if trained or not tables else {}
         self._groups = {name: group_of.get(id(one), 0) for name, one in self.parameters.items()}
         others = found if self._module is not None else {}
         self._buffers = {name: one.shape for name, one in others.items() if name not in self.parameters}
@@ -100,7 +105,8 @@ class Weights:
         """Set all tensors to the servers' values."""
         try:
             # Ctrl-C cannot interrupt a single call, so all parameters are of one step.
-            torch._foreach_copy_(list(self.parameters.values()), [views[name] for name in self.parameters])
+            if self.parameters:
+                torch._foreach_copy_(list(self.parameters.values()), [views[name] for name in self.parameters])
         except Exception as error:
             error.add_note("the parameters hold values of two steps now: the same call again copies them all")
             raise

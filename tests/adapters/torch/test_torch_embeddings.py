@@ -1,0 +1,270 @@
+"""`Embedding` and `EmbeddingBag` on real servers, compared with PyTorch's modules and optimizers."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import paramserver
+from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite
+from paramserver.torch import DiLoCo, DistributedOptimizer, Embedding, EmbeddingBag, attach_tables
+
+ROWS, DIM = 40, 4
+ALL = torch.arange(ROWS)
+NAMES = (f"embeddings-{number}" for number in itertools.count())
+
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks")
+
+
+@pytest.fixture(scope="module")
+def client(servers):
+    with paramserver.connect(servers, timeout=100) as connected:
+        yield connected
+
+
+class Net(nn.Module):
+    def __init__(self, ours, bag=False, dense=True, **options):
+        super().__init__()
+        torch.manual_seed(0)
+        kind = ((nn.Embedding, nn.EmbeddingBag), (Embedding, EmbeddingBag))[ours][bag]
+        self.ids = kind.from_pretrained(
+            torch.randn(ROWS, DIM), freeze=False, **options, **{"buckets": 8} if ours else {}
+        )
+        self.head = nn.Linear(DIM, 1) if dense else nn.Identity()
+
+    def forward(self, *inputs):
+        return (self.head(self.ids(*inputs)) - 1).square().mean()
+
+
+def keys_of(seed, shape=(6, 3)):
+    return torch.randint(ROWS // 2 + seed % 3 * 10, shape, generator=torch.Generator().manual_seed(seed))
+
+
+def sgd(net):
+    return torch.optim.SGD(net.parameters(), lr=0.1)
+
+
+def adagrad(net):
+    return torch.optim.Adagrad(net.parameters(), lr=0.1, initial_accumulator_value=0.1)
+
+
+def usual(net, optimizer, step):
+    optimizer.zero_grad()
+    net(keys_of(step)).backward()
+    optimizer.step()
+
+
+def distributed(client, stock, net, **options):
+    return DistributedOptimizer(stock, net, servers=client, **{"name": next(NAMES), **options})
+
+
+def assert_same(optimizer, ours, theirs):
+    torch.testing.assert_close(optimizer.model.tables["ids"].lookup(ALL), theirs.ids.weight.detach())
+    torch.testing.assert_close(ours.head.state_dict(), theirs.head.state_dict())
+
+
+def compare(client, loop=usual, make=adagrad, **options):
+    ours, theirs = Net(True, **options), Net(False, **options)
+    before, stock = theirs.ids.weight.detach().clone(), make(theirs)
+    with distributed(client, make(ours), ours) as optimizer:
+        for step in range(4):
+            loop(ours, optimizer, step)
+            loop(theirs, stock, step)
+        assert_same(optimizer, ours, theirs)
+    assert not torch.equal(before, theirs.ids.weight)
+
+
+@pytest.mark.parametrize("options", [{"dense": False}, {"padding_idx": -35}, {"scale_grad_by_freq": True}], ids=str)
+def test_an_embedding_trains_like_that_of_pytorch(client, options):
+    compare(client, **options)
+
+
+@pytest.mark.parametrize(("mode", "last"), [("sum", True), ("mean", False), ("max", False)])
+def test_a_bag_trains_like_that_of_pytorch(client, mode, last):
+    def loop(net, optimizer, step):
+        keys, offsets = keys_of(step, (30,)), torch.tensor([0, 4, 4, 11, 30])
+        keys[2] = 5
+        weights = torch.linspace(-1, 2, 30) if mode == "sum" else None
+        optimizer.zero_grad()
+        (net(keys, offsets, weights) + net(keys_of(step).int()) + net(keys[:0], offsets[:2] * 0)).backward()
+        optimizer.step()
+
+    compare(client, loop, bag=True, mode=mode, include_last_offset=last, padding_idx=5)
+
+
+def accumulating(net, optimizer, step):
+    for micro in range(3):
+        (net(keys_of(3 * step + micro)) / 3).backward()
+    optimizer.step()
+    net.zero_grad(set_to_none=step % 2 == 0)
+
+
+def evaluating(net, optimizer, step):
+    net(keys_of(99)).backward()
+    optimizer.zero_grad()
+    loss = checkpoint(net, keys_of(step), use_reentrant=False)
+    with torch.no_grad():
+        assert not net.ids(ALL).requires_grad
+    net(ALL)  # has no backward pass
+    loss.backward()
+    optimizer.step()
+
+
+def freezing(net, optimizer, step):
+    net.ids.requires_grad_(step != 1)
+    net.head.requires_grad_(step != 2)
+    usual(net, optimizer, step)
+
+
+@pytest.mark.parametrize("loop", [accumulating, evaluating, freezing])
+def test_training_loops_behave_as_with_pytorch(client, loop):
+    compare(client, loop)
+
+
+@pytest.mark.parametrize("own", [False, True])
+def test_a_table_follows_the_schedule_of_its_group_like_sparse_adam(client, own):
+    ours, theirs = Net(True, **{"optimizer": paramserver.adam(0.05)} if own else {}), Net(False, sparse=True)
+    groups = [{"params": ours.head.parameters()}, {"params": ours.ids.parameters(), "lr": 0.5 if own else 0.05}]
+    stocks = [torch.optim.Adam(theirs.head.parameters(), 0.01), torch.optim.SparseAdam(theirs.ids.parameters(), 0.05)]
+    factors = [lambda step: 0.9**step, lambda step: 1 / (1 + step)]
+    with distributed(client, torch.optim.Adam(groups, 0.01), ours) as optimizer:
+        schedulers = list(map(torch.optim.lr_scheduler.LambdaLR, (optimizer, *stocks), (factors, *factors)))
+        for step in range(4):
+            for net in (ours, theirs):
+                net.zero_grad(set_to_none=False)  # Adam must not move the rows of earlier steps
+                net(keys_of(step)).backward()
+            for one in (optimizer, *stocks, *schedulers):
+                one.step()
+        assert_same(optimizer, ours, theirs)
+        optimizer.param_groups[1]["betas"] = (0.5, 0.9)
+        if not own:
+            with pytest.raises(FailedPrecondition, match="only its rate can change"):
+                usual(ours, optimizer, 4)
+
+
+@pytest.mark.parametrize("dense", [True, False])
+def test_two_ranks_clip_the_mean_and_skip_an_overflow_in_a_table(client, dense):
+    name, theirs = next(NAMES), Net(False, dense=dense)
+    stock = sgd(theirs)
+    for step in (0, 2, 3):
+        stock.zero_grad()
+        ((theirs(keys_of(2 * step)) + theirs(keys_of(2 * step + 1))) / 2).backward()
+        norm = nn.utils.clip_grad_norm_(theirs.parameters(), 0.1)
+        stock.step()
+
+    def train(rank):
+        ours, scaler = Net(True, dense=dense), torch.amp.GradScaler("cpu")
+        with distributed(client, sgd(ours), ours, name=name, rank=rank, ranks=2, max_grad_norm=0.1) as optimizer:
+            for step in range(4):
+                optimizer.zero_grad()
+                loss = ours(keys_of(2 * step + rank))
+                scaler.scale(loss + ours.ids(ALL).sum() * 1e38 if (step, rank) == (1, 1) else loss).backward()
+                if step == 3:
+                    scaler.unscale_(optimizer)
+                scaler.step(optimizer)
+                scaler.update()
+            assert optimizer.grad_norm == pytest.approx(float(norm), rel=1e-5)
+            assert_same(optimizer, ours, theirs)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(train, (0, 1)))
+
+
+@pytest.mark.parametrize("dense", [True, False])
+def test_a_tracked_run_resumes_with_identical_results(client, dense):
+    def train(name, stop=None):
+        net, losses = Net(True, dense=dense), {}
+        with distributed(client, adagrad(net), net, name=name) as optimizer:
+            scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
+            optimizer.track(scheduler=scheduler)
+            for step in optimizer.model.steps(4):
+                optimizer.zero_grad()
+                loss = net(torch.randint(ROWS, (20,)))
+                loss.backward()
+                optimizer.step()
+                losses[step] = loss.item()
+                if step == stop:
+                    break
+                scheduler.step()
+            return losses, net.ids(ALL).tolist()
+
+    (losses, rows), name = train(next(NAMES)), next(NAMES)
+    train(name, stop=1)
+    assert train(name) == ({step: losses[step] for step in (1, 2, 3)}, rows)
+
+
+def test_any_key_works_with_named_parameters_and_an_optimizer_of_paramserver(client):
+    net = nn.ModuleDict({"ids": Embedding(None, DIM, padding_idx=-1, max_rows=100, admit_after=2, init_scale=0.0)})
+    keys = torch.tensor([-(2**63), 2**63 - 1, -1, -1, 7])
+    with distributed(client, paramserver.sgd(1.0), net.named_parameters()) as optimizer:
+        with pytest.raises(InvalidArgument, match="table 'ids': expected a gradient"):
+            optimizer.step()
+        (net["ids"](keys).sum() + net["ids"](keys[:2]).sum()).backward()
+        optimizer.step()
+        assert net["ids"](keys)[:, 0].tolist() == [-2, -2, 0, 0, 0]
+        serving = copy.deepcopy(net)
+        with pytest.raises(FailedPrecondition, match="not connected"):
+            serving["ids"](keys)
+        serving.load_state_dict(net.state_dict())
+        attach_tables(serving, optimizer.model.tables)
+        assert torch.equal(serving["ids"](keys), net["ids"](keys))
+        assert optimizer.model.tables["ids"].lookup([-1]).tolist() == [[0] * DIM]
+
+
+def test_mistakes_in_a_step_are_rejected_and_training_continues(client):
+    ours, theirs = Net(True), Net(False)
+    stock = sgd(theirs)
+
+    def clip():
+        ours(ALL).backward()
+        nn.utils.clip_grad_norm_(ours.ids.parameters(), 0.01)
+        optimizer.step()
+
+    def overflow():
+        (ours(ALL) + ours.ids(ALL).sum() * torch.inf).backward()
+        optimizer.step()
+
+    mistakes = [
+        (IndexError, "key 40 is out of range", lambda: ours(ALL + 1)),
+        (InvalidArgument, "received torch.float32", lambda: ours(ALL.float())),
+        (FailedPrecondition, "max_grad_norm", clip),
+        (NonFinite, "in table 'ids'", overflow),
+        (InvalidArgument, "placeholder", lambda: sum(one.square().sum() for one in ours.parameters()).backward()),
+        (FailedPrecondition, "still open", lambda: distributed(client, sgd(ours), ours)),
+    ]
+    with distributed(client, sgd(ours), ours) as optimizer:
+        for step, (kind, message, mistake) in enumerate(mistakes):
+            optimizer.zero_grad()
+            with pytest.raises(kind, match=message):
+                mistake()
+            usual(ours, optimizer, step)
+            usual(theirs, stock, step)
+        assert_same(optimizer, ours, theirs)
+
+
+def test_what_cannot_work_is_rejected_by_name(client):
+    net = Net(True)
+    for message, attempt in {
+        "max_norm": lambda: Embedding(10, 2, max_norm=1.0),
+        "scale_grad_by_freq": lambda: EmbeddingBag(10, 2, scale_grad_by_freq=True),
+        "max_rows is missing": lambda: EmbeddingBag(None, 2),
+        "no weight matrix": lambda: setattr(net.ids, "weight", net.head.weight),
+        "SGD with momentum": lambda: distributed(client, torch.optim.SGD(net.parameters(), 0.1, 0.9), net),
+        "AdamW with weight decay": lambda: distributed(client, torch.optim.AdamW(net.parameters()), net),
+        "'ids' has no optimizer": lambda: distributed(client, sgd(net.head), net),
+        "which DiLoCo does not": lambda: DiLoCo(net, sgd(net), name="never", servers=client),
+        "or a process group does not": lambda: distributed(client, sgd(net), net, process_group=object()),
+        "no table 'ids' of width 4": lambda: attach_tables(net, {}),
+    }.items():
+        with pytest.raises(InvalidArgument, match=message):
+            attempt()
+    with pytest.raises(AttributeError, match="from_pretrained"):
+        nn.init.normal_(net.ids.weight)
+    with pytest.raises(RuntimeError, match=r"ids\.weight cannot be loaded"):
+        net.load_state_dict(Net(False).state_dict(), strict=False)

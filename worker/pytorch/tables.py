@@ -1,0 +1,149 @@
+"""The embedding tables that a `DistributedOptimizer` trains: their specs, learning rates and gradients."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+import torch
+
+from paramserver.wire.layout import Flat
+from paramserver.wire.optimizers import OptimizerSpec, adam, sgd
+from paramserver.wire.spec import ModelSpec
+from paramserver.wire.tables.batches import Batch
+from paramserver.wire.tables.keys import Distinct
+from paramserver.wire.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer
+from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.pytorch.embeddings import check_free, tables_in
+from paramserver.worker.pytorch.hyperparameters import Hyperparameters
+
+_OWN_OPTIMIZER = "give the table its own, such as Embedding(..., optimizer=paramserver.adagrad(0.05))"
+
+
+class ModuleTables:
+    """It is empty for a module without tables."""
+
+    def __init__(self, source: Any, optimizer: Any, hyperparameters: Hyperparameters | None) -> None:
+        """`hyperparameters` is None for an optimizer of paramserver. Raises InvalidArgument, FailedPrecondition."""
+        self._modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
+        self.parameters = {name: module.touched for name, module in self._modules.items()}
+        self.specs: dict[str, TableSpec] = {}
+        self._hyperparameters = hyperparameters
+        self._groups: dict[str, int] = {}
+        """The parameter group whose rate each table follows."""
+        self._first_rates: dict[str, float] = {}
+        for name, module in self._modules.items():
+            check_free(name, module)
+            self.specs[name] = module._spec(self._choose_optimizer(name, optimizer))
+
+    def _choose_optimizer(self, name: str, optimizer: Any) -> RowOptimizer:
+        module = self._modules[name]
+        if self._hyperparameters is None:
+            return module.optimizer or _for_rows(name, optimizer)
+        groups = optimizer.param_groups
+        at = next((at for at, one in enumerate(groups) if any(p is module.touched for p in one["params"])), None)
+        if at is None and module.optimizer is None:
+            if module.touched.requires_grad:
+                hint = f"add its parameters() to the optimizer, freeze it, or {_OWN_OPTIMIZER}"
+                raise InvalidArgument(f"table {name!r} has no optimizer", hint)
+            return sgd(0.0)
+        group = groups[at or 0]
+        self._groups[name], self._first_rates[name] = at or 0, float(group.get("initial_lr", group["lr"]))
+        return module.optimizer or self._of_group(name, group)
+
+    def _of_group(self, name: str, group: Mapping[str, Any]) -> RowOptimizer:
+        """The group's optimizer at its first rate."""
+        assert self._hyperparameters is not None
+        return _for_rows(name, self._hyperparameters.read([{**group, "lr": self._first_rates[name]}])[0])
+
+    def creation(self, given: Mapping[str, Any] | None, *, sends: bool, found: ModelSpec | None) -> dict[str, Any]:
+        """The arguments for `Client.model`. `given`: the caller's initial rows. `sends`: whether this rank may send
+        initial values. `found`: the existing model, whose learning rates do not matter as each step carries its own."""
+        if not self.specs:
+            return {"initial_rows": given}
+        specs = dict(self.specs)
+        for table in found.tables if found is not None else ():
+            if (own := specs.get(table.name)) is not None:
+                rate = table.optimizer.learning_rate
+                specs[table.name] = replace(own, optimizer=replace(own.optimizer, learning_rate=rate))
+        rows = {
+            name: (np.arange(len(module._pretrained)), module._pretrained.to("cpu", torch.float32).numpy())
+            for name, module in self._modules.items()
+            if sends and module._pretrained is not None
+        }
+        return {"tables": specs, "initial_rows": ({**rows, **(given or {})} or None) if sends else None}
+
+    def attach(
+        self, read: Callable[[str, Distinct], Flat], notify: Callable[[str, torch.Tensor], None]
+    ) -> contextlib.ExitStack:
+        """Connect the modules until the result is closed. `notify` is called when a table's gradient has changed."""
+        attached = contextlib.ExitStack()
+        for name, module in self._modules.items():
+            placeholder, trained = module.touched, module.touched.requires_grad
+            module._read, module._notify = partial(read, name), partial(notify, name, placeholder)
+            placeholder.grad = None
+            attached.callback(vars(module).update, _read=None, _notify=None)
+            attached.callback(placeholder.requires_grad_().register_hook(partial(_reject_use, name)).remove)
+            placeholder.requires_grad_(trained)
+        return attached
+
+    def rates(self, groups: Sequence[Mapping[str, Any]]) -> dict[str, float] | None:
+        """The learning rates of this step. Raises FailedPrecondition if another hyperparameter has changed."""
+        rates = {}
+        for name, at in self._groups.items():
+            own, first, now = self.specs[name].optimizer, self._first_rates[name], float(groups[at]["lr"])
+            if self._modules[name].optimizer is not None:
+                now = own.learning_rate * (now / first if first else 1.0)
+            elif (changed := self._of_group(name, groups[at])) != own:
+                raise FailedPrecondition(
+                    f"the optimizer of table {name!r} changed from {own} to {changed}, but only its rate can change",
+                    f"give OneCycleLR and CyclicLR cycle_momentum=False, or {_OWN_OPTIMIZER}",
+                )
+            rates[name] = now
+        return rates or None
+
+    def rows(self, unused: str) -> dict[str, Batch]:
+        """The gradients of the tables that the step updates. Raises InvalidArgument, FailedPrecondition."""
+        found = {}
+        for name, module in self._modules.items():
+            if module.touched is not self.parameters[name]:
+                cause = f"the parameter of table {name!r} was replaced after the optimizer was created"
+                raise FailedPrecondition(cause, "change the module first, and then create the optimizer")
+            if (batch := module._batch()) is not None:
+                if self._hyperparameters is not None and name not in self._groups:
+                    raise InvalidArgument(f"table {name!r} was unfrozen, but has no optimizer", _OWN_OPTIMIZER)
+                found[name] = batch
+            elif module.touched.requires_grad and unused == "zeros":
+                found[name] = Batch.empty(self.specs[name])
+            elif module.touched.requires_grad and unused == "error":
+                raise InvalidArgument(
+                    f"table {name!r}: expected a gradient, received none",
+                    "was it part of the loss? unused='zeros' leaves it unchanged",
+                )
+        return found
+
+
+def _for_rows(name: str, optimizer: OptimizerSpec) -> RowOptimizer:
+    """The same optimizer for the touched rows. Raises InvalidArgument if tables have none."""
+    numbers: dict[str, Any] = dict(optimizer.numbers())
+    if optimizer.kind in ROW_OPTIMIZERS:
+        return cast(RowOptimizer, optimizer)
+    if optimizer.kind == "momentum" and not numbers["momentum"]:
+        return sgd(optimizer.learning_rate, weight_decay=numbers["weight_decay"])
+    if optimizer.kind == "adamw" and not numbers["weight_decay"]:
+        return adam(numbers.pop("learning_rate"), **numbers)
+    what = {"momentum": "SGD with momentum", "adamw": "AdamW with weight decay"}.get(optimizer.kind, optimizer.kind)
+    raise InvalidArgument(f"table {name!r} cannot use the optimizer {what}", _OWN_OPTIMIZER)
+
+
+def _reject_use(name: str, gradient: torch.Tensor | None) -> None:
+    if gradient is not None:
+        raise InvalidArgument(
+            f"the loss uses the parameter of table {name!r}, which is only a placeholder for its rows",
+            "apply a penalty to the module's output, or use weight_decay",
+        )
