@@ -55,6 +55,7 @@ def main() -> None:
             "links": options.links,
             "median_stall_ms": round(statistics.median(stalls), 1),
             "worst_stall_ms": max(stalls),
+            "worst_to_median": round(max(stalls) / statistics.median(stalls), 2),
             "median_step_ms": round(median_step_ms, 2),
             "steps_per_s": round(steps_per_s, 1),
             "kills": kills,
@@ -64,7 +65,7 @@ def main() -> None:
 
 
 def measure(kills: int, workers: int, *, links: bool = False) -> tuple[list[dict[str, Any]], float, float]:
-    faults: list[tuple[int, int, float, float]] = []
+    faults: list[tuple[int, int, float, float, float]] = []
     with Cluster(links=links) as cluster:
         cluster.start_workers(
             WorkerOptions(rank=rank, ranks=workers, steps=1_000_000, model_name=MODEL, device="numpy")
@@ -75,15 +76,22 @@ def measure(kills: int, workers: int, *, links: bool = False) -> tuple[list[dict
         for number in range(kills):
             group, node = victim(cluster, number)
             killed_s = cluster.kill(node)
+            exited_s = time.monotonic()
             progress.advance(STEPS_BETWEEN)
-            faults.append((group, node, killed_s, time.monotonic()))
+            faults.append((group, node, killed_s, exited_s, time.monotonic()))
             cluster.start_server(node)
             cluster.wait_for(lambda node=node: caught_up(cluster, node), f"node {node} to catch up", TIMEOUT_S, 0.05)
             progress.advance(STEPS_BETWEEN)
         some = [records.read(worker.record, rank) for rank, worker in cluster.workers.items()]
     found = [
-        {"group": group, "node": node, "stall_ms": round(records.stall_ms(some, killed_s, back_s), 1)}
-        for group, node, killed_s, back_s in faults
+        {
+            "group": group,
+            "node": node,
+            "stall_ms": round(records.stall_ms(some, killed_s, back_s), 1),
+            # Its connections stay open until its last thread has left the kernel, for example from a sync.
+            "exit_ms": round((exited_s - killed_s) * 1000, 1),
+        }
+        for group, node, killed_s, exited_s, back_s in faults
     ]
     return found, records.median_step_s(some) * 1000, records.steps_per_s(some)
 
