@@ -6,6 +6,7 @@ steps and streams.
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from collections import Counter, deque
@@ -115,6 +116,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
             result = train(config, Teller(shown, config, record))
         except ParameterServerError as error:
             raise command_error(error) from error
+        finally:
+            gc.unfreeze()
     tell(result, stream, as_json=values["json"])
     return codes.OK
 
@@ -281,6 +284,8 @@ class Teller:
                 session = f"; session {event.session_file}" if event.session_file else ""
                 self._shown.event(f"gradients with {event.device} ({event.hardware}){session}")
             case events.Started():
+                # A failover leaves cyclic garbage. Collecting it must not walk the imported modules, which takes 60 ms.
+                gc.freeze()
                 self._step, self._rank = event.first_step, event.rank
                 again = f", resuming at step {event.first_step}" if event.first_step else ""
                 self._shown.event(
