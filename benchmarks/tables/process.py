@@ -27,7 +27,7 @@ class Process:
     """`system`: a class, as `module:name`. `arguments` are passed to it after the rank."""
 
     def __init__(self, python: str, system: str, rank: int, *arguments: Any, ids: int = workload.IDS) -> None:
-        line = [python, "-m", __name__, json.dumps([system, rank, ids, arguments])]
+        line = [python, "-W", "ignore", "-m", __name__, json.dumps([system, rank, ids, arguments])]
         self._name = f"{system}, rank {rank}"
         self._process = subprocess.Popen(tied(line), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT)
         self.pid = self._process.pid

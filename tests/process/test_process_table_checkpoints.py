@@ -108,11 +108,11 @@ def test_an_unfinished_step_is_saved_as_the_step_before(clusters, clients, tmp_p
         expected = train(model, 5), train(model, 9)
     with paramserver.connect(clusters[0].endpoints, timeout=100) as worker, create(worker, "ended") as model:
         train(model, 5)
-        submit, rows = GroupPusher.submit, rows_of(model)
+        submit, rows, late = GroupPusher.submit, rows_of(model), one.describe("ended").shards[1].group
         with monkeypatch.context() as patch:
-            patch.setattr(GroupPusher, "submit", lambda self, step: None if self.group == 2 else submit(self, step))
+            patch.setattr(GroupPusher, "submit", lambda self, step: None if self.group == late else submit(self, step))
             model.push_pull(DENSE, rows=rows)
-            one.model("ended").pull(["a", "c"], min_version=6, timeout=20)
+            one.model("ended").pull(["a", "c"], min_version=6)
             one.model("ended").tables["items"].lookup(KEYS, min_version=6)
     monkeypatch.setattr(save.Saver.__init__, "__kwdefaults__", {"stall_s": 0.2})
     assert other.load(one.save("ended", tmp_path / "ended.npz").path).step == 5
