@@ -27,7 +27,6 @@ class Progress:
     __slots__ = (
         "answered",
         "beat_index",
-        "carried",
         "commit_sent",
         "contact",
         "doubted_round",
@@ -42,6 +41,7 @@ class Progress:
         "sent_index",
         "silence_ms",
         "state",
+        "streak",
         "untold_ms",
         "window",
         "window_bytes",
@@ -108,8 +108,8 @@ class Progress:
         self.commit_sent = 0
         self.untold_ms = 0
         """How long there has been a commit that it was not told of."""
-        self.carried = 0
-        """Commits in a row that new entries carried to it, so that they needed no announcement."""
+        self.streak = 0
+        """Announcements since one last waited in vain for new entries (`replication.STREAK`)."""
 
     def wait_for_snapshot(self) -> None:
         self.state = ProgressState.SNAPSHOT

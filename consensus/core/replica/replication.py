@@ -33,10 +33,11 @@ from paramserver.consensus.core.replica.log import payload_bytes
 from paramserver.consensus.core.replica.progress import Progress, ProgressState
 from paramserver.consensus.core.replica.state import ReplicaState
 
-STREAK = 3
+STREAK = 16
 STREAK_ANNOUNCE_MS = 25
-"""After STREAK commits in a row were carried by new entries, an announcement waits this much longer: the next entries
-evidently do not wait for the followers, and an announcement costs almost as much as a small entry."""
+"""An announcement costs almost as much as a small entry. After STREAK of them, the leader waits this much longer for
+new entries to carry each commit, until it waits in vain. A client that reads from a follower before it sends the next
+entry therefore meets the longer wait only once per streak."""
 
 
 class Replication:
@@ -203,8 +204,9 @@ class Replication:
             progress.untold_ms = 0
             return
         progress.untold_ms += elapsed_ms
-        if progress.untold_ms >= self._state.config.announce_ms + STREAK_ANNOUNCE_MS * (progress.carried >= STREAK):
-            progress.carried = 0
+        patient = progress.streak >= STREAK
+        if progress.untold_ms >= self._state.config.announce_ms + STREAK_ANNOUNCE_MS * patient:
+            progress.streak = 0 if patient else progress.streak + 1
             self._request(progress, progress.next_index - 1, ())
 
     def _untold(self, progress: Progress) -> bool:
@@ -378,7 +380,6 @@ class Replication:
             return
         last = log.last_index
         if progress.next_index <= last and self._untold(progress):
-            progress.carried += 1
             progress.untold_ms = 0
         while progress.next_index <= last:
             stored = progress.next_index <= log.unloaded

@@ -316,14 +316,14 @@ def test_a_stream_of_entries_carries_its_commits_and_the_last_is_announced_later
         host.persist()
         host.match(2, request.entries[-1].index)
 
-    for _ in range(4):
+    announced = []
+    for _ in range(40):
         commit()
-    for _ in range(5):
-        assert of(AppendRequest, host.tick(20), to=2) == []
-        commit()
-    assert len(of(AppendRequest, host.tick(30), to=2)) == 1
-    # A client that reads from a follower before it continues is not delayed a second time.
-    for _ in range(5):
+        announced.append(len(of(AppendRequest, host.tick(20), to=2)))
+    assert announced == [1] * 16 + [0] * 24
+    assert len(of(AppendRequest, host.tick(10), to=2)) == 1
+    # A client that reads from a follower before it continues is not delayed again for a while.
+    for _ in range(16):
         commit()
         assert len(of(AppendRequest, host.tick(10), to=2)) == 1
 
