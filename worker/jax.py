@@ -30,6 +30,7 @@ from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.model import Model
 from paramserver.worker.param_groups import Hyperparameters
+from paramserver.worker.spec import Asynchronous, Bsp
 
 __all__ = ["Optimizer", "State", "named", "optimizer", "rebuilt"]
 
@@ -64,24 +65,27 @@ def optimizer(
         optimizer: A server-side optimizer, such as `paramserver.adam(1e-3)`.
         ranks: The number of ranks. The default comes from `paramserver launch` or torchrun, or is 1.
         rank: The rank of this process. The default comes from the launcher, or is 0.
-        **options: Arguments of `Client.model`: `reduction`, `non_finite`, `block_bytes`, `log_codec`, `codec`,
+        **options: Arguments of `Client.model`: `mode`, `reduction`, `non_finite`, `block_bytes`, `log_codec`, `codec`,
             `weights_codec`, `clip_norm`, `reject_norm`, `max_grad_norm`, `timeout` (in seconds), and `param_groups` and
             `frozen` with the names of leaves.
 
     Raises:
-        InvalidArgument: An option is unknown, or the rank is not a number. `init` raises all other errors.
+        InvalidArgument: An option is unknown, the mode is not `bsp()`, `asp()` or `ssp()`, or the rank is not a number.
+            `init` raises all other errors.
     """
     unknown = sorted(set(options) - OPTIONS)
     if unknown:
         raise InvalidArgument(
             f"options {listed(map(repr, unknown), ', ')}", f"expected some of {', '.join(sorted(OPTIONS))}"
         )
+    if not isinstance(mode := options.get("mode") or Bsp(), Asynchronous) and mode != Bsp():
+        raise InvalidArgument(f"mode {mode}", "expected paramserver.bsp(), asp() or ssp()")
     rank, ranks = rank_from_environment(rank, ranks)
     return Optimizer(client, name, {"optimizer": optimizer, "ranks": ranks, "rank": rank, **options})
 
 
 OPTIONS = frozenset(inspect.signature(Client.model).parameters) - {
-    *("self", "name", "tensors", "optimizer", "ranks", "rank", "initial", "mode", "buffers")
+    *("self", "name", "tensors", "optimizer", "ranks", "rank", "initial", "buffers")
 }
 
 

@@ -39,6 +39,7 @@ from paramserver.worker.pytorch.rates import Rate
 from paramserver.worker.pytorch.tables import ModuleTables
 from paramserver.worker.pytorch.tracking import Tracker
 from paramserver.worker.pytorch.weights import Weights, named_groups
+from paramserver.worker.spec import Asynchronous
 from paramserver.worker.tensors import StagedWeights, Tensors
 from paramserver.worker.transport.retry import TIMEOUT_S
 
@@ -101,10 +102,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
             name: the model's name on the servers.
             servers: as for `paramserver.connect`, or a `paramserver.Client`, which stays open when this is closed.
                 None reads the environment that `paramserver launch` sets.
-            rank: the rank of this process; "any" takes a free one in elastic training. None reads the environment.
+            rank: the rank of this process; "any" takes a free one in elastic training and ASP. None reads the
+                environment.
             ranks: the number of ranks. None reads the environment, and is 1 without one.
             overlap: send gradients during `backward()` when that is safe, and reject changes to them before `step()`.
                 False allows changes, which apply to this rank's gradient before the mean is taken, unlike under DDP.
+                With `mode=paramserver.asp()` or `ssp()` it has no effect, and changes are allowed.
             unused: what a parameter without a gradient does. "skip" leaves it unchanged as PyTorch does, and is the
                 default for a model with parameter groups. "error" is the default otherwise. "zeros" uses zeros.
             timeout: seconds, for every call. None uses that of a client that is passed; otherwise it is 600 for a
@@ -123,7 +126,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             DeadlineExceeded: the model did not get its initial weights in time.
         """
         source: Any = named_parameters if isinstance(named_parameters, torch.nn.Module) else _listed(named_parameters)
-        if isinstance(optimizer, OptimizerSpec) and (max_grad_norm is not None or not _is_pairs(source)):
+        self._asynchronous = isinstance(options.get("mode"), Asynchronous)
+        needs_groups = max_grad_norm is not None or self._asynchronous or not _is_pairs(source)
+        if isinstance(optimizer, OptimizerSpec) and needs_groups:
             groups, source = named_groups(source)
             optimizer = to_torch(optimizer, groups)
         self._stock = None if isinstance(optimizer, OptimizerSpec) else optimizer
@@ -163,7 +168,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._piecewise = self.model._preparer.piecewise
             self._gradients = Gradients(
                 self._weights.parameters,
-                watch=overlap and (self._piecewise or self._stock is not None),
+                watch=overlap and not self._asynchronous and (self._piecewise or self._stock is not None),
                 accumulated=self._accumulated,
                 begin=self._begin_early,
                 tables=self._tables.parameters,
@@ -353,7 +358,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Go back one step, which all blocks have had, so that the code after its `step()` runs again."""
         model = self.model
         try:
-            model.pull(version=model.step - 1, out=self._received, timeout=self._timeout)
+            if not self._asynchronous:  # otherwise the blocks share no earlier version, and the newest weights serve
+                model.pull(version=model.step - 1, out=self._received, timeout=self._timeout)
         except Gone:
             message = "step %d is repeated to restore the tracked state; its loss differs because its weights are gone"
             log.warning(message, model.step - 1)
@@ -614,7 +620,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         parameters, buffers = weights.changed()
         if not parameters:
             return buffers
-        if not self._started and not self._opened_at and not self._tables.specs:  # replacing a model drops its rows
+        # Replacing the model would drop the rows of tables, and in asynchronous training the steps of other ranks.
+        if not (self._started or self._opened_at or self._tables.specs or self._asynchronous):
             if self._tracker is not None:
                 self._tracker.wait()
             loading.make_initial(self._client, model, weights, self._timeout)

@@ -23,6 +23,7 @@ from paramserver.worker.pytorch.hyperparameters import Hyperparameters, to_torch
 from paramserver.worker.pytorch.mirror import Mirror, module_of, settings_of
 from paramserver.worker.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.pytorch.process_group import ProcessGroup, TorchGroup, group_of, is_sharded
+from paramserver.worker.spec import Asynchronous
 from paramserver.worker.torch import DistributedOptimizer
 
 
@@ -74,7 +75,8 @@ class GroupOptimizer(DistributedOptimizer):
             torch.optim.Optimizer.__init__(self, optimizer.param_groups, optimizer.defaults)
             self.param_groups = optimizer.param_groups
             self._mirror.give_weights()
-            watch = overlap and self._shared.ranks > 1  # a single group has the complete mean, so it may change it
+            # A single group has the complete mean, so it may change it. So has each group in asynchronous training.
+            watch = overlap and self._shared.ranks > 1 and not isinstance(options.get("mode"), Asynchronous)
             self._final = FinalGradients(self._mirror.parameters, watch=watch, accumulated=self._accumulated)
             undo.callback(self._final.close)
             self._closing = undo.pop_all()

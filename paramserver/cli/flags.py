@@ -322,3 +322,18 @@ def detours(text: str) -> dict[str, str]:
             raise ValueError(f"address {escape(address)} is listed twice")
         found[address] = endpoint(instead)
     return found
+
+
+MODE = Flag("--mode", "bsp: each step waits for all ranks; asp: no rank waits for another; "
+            "ssp: a rank waits when it is --staleness steps ahead", choice("bsp", "asp", "ssp"), "bsp",
+            "bsp|asp|ssp")  # fmt: skip
+STALENESS = Flag("--staleness", "with --mode ssp: how many steps a rank may be ahead of the slowest",
+                 integer(0, 1_000_000), 3, "N")  # fmt: skip
+
+
+def mode_of(values: Values, problems: list[str]) -> str:
+    """The value of --mode. Adds to `problems` a --staleness that it would ignore."""
+    mode: str = values["mode"] or "bsp"
+    if "staleness" in values.given and mode != "ssp":
+        problems.append(f"--staleness needs --mode ssp, but the mode is {mode}")
+    return mode

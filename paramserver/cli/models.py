@@ -150,6 +150,7 @@ def _as_json(model: Description) -> dict[str, object]:
         "optimizer_parameters": optimizer_fields(str(spec.optimizer)), "ranks": spec.ranks,
         "reduction": spec.reduction.name, "non_finite": spec.non_finite.name, "block_bytes": spec.block_bytes,
         "log_codec": spec.log_codec.name, "mode": spec.mode.name, "min_workers": spec.min_workers,
+        "staleness": spec.staleness,
         "grace_ms": spec.grace_ms, "param_groups": [optimizer_fields(str(one)) for one in spec.param_groups],
         "buffers": [one.name for one in spec.tensors if one.buffer],
         "learning_rates": [list(one) for one in model.rates],
@@ -172,10 +173,14 @@ def _described(model: Description) -> str:
     if spec.mode is Mode.ROUNDS:
         ready = f"{spec.min_workers} worker{'s are' if spec.min_workers > 1 else ' is'} ready"
         waits = [f"rounds: once {ready}, the others have {spec.grace_ms / 1000:g} s"]
+    combined = f"{spec.reduction.name} over {ranks}"
+    if spec.mode.asynchronous:
+        limit = f" with staleness {spec.staleness}" if spec.mode is Mode.SSP else ""
+        combined = f"one update per push of {spec.ranks} ranks ({spec.mode.name}{limit})"
     lines = [
         f"model {escape(spec.name)}: id {model.model}, generation {model.generation}, {state}",
         f"{spec.parameters} parameters in {len(spec.tensors)} tensors, blocks of {spec.block_bytes} bytes",
-        f"optimizer {spec.optimizer}, {spec.reduction.name} over {ranks}, held: {held}",
+        f"optimizer {spec.optimizer}, {combined}, held: {held}",
         *waits,
         f"non-finite gradients: {spec.non_finite.name}; sums logged in {spec.log_codec.name}",
         *(f"learning rate {rate:g} from step {step}" for step, rate in sorted(dict(model.rates).items())),

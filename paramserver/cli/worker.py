@@ -29,14 +29,17 @@ if TYPE_CHECKING:
     from paramserver.worker.reference.train import TrainResult
 
 DESCRIPTION = """\
-Train a small image classifier as one rank of a synchronous data-parallel run. Each step waits for every rank. If the
-worker is killed, start it with the same flags: it takes its rank back and resumes at the model's current step."""
+Train a small image classifier as one rank of a data-parallel run. By default, each step waits for every rank. If the
+worker is killed, start it with the same flags: it takes its rank back and resumes at its current step."""
 EPILOG = """\
 example, in two terminals (R = 0, 1):
   paramserver worker --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 --rank R --ranks 2 --steps 400
 
 elastic training, with up to 64 workers:
   paramserver worker --servers ... --elastic --model-name free
+
+asynchronous training, in which a worker may be up to 3 steps ahead of the slowest:
+  paramserver worker --servers ... --rank R --ranks 4 --mode ssp --staleness 3 --model-name stale
 
 a CNN on your own data (IDX files such as MNIST's, CSV, .npz, or one directory of images per class):
   paramserver worker --servers ... --model cnn --data mnist --model-name mnist --augment rotate:10,crop:2
@@ -46,13 +49,16 @@ See docs/models.md for networks, data formats and precision.
 """
 FLAGS = (
     flags.SERVERS,
-    Flag("--rank", "this worker's rank, from 0; or set PARAMSERVER_RANK", flags.integer(0, 63), 0, "R",
-         environment="PARAMSERVER_RANK"),
+    Flag("--rank", "this worker's rank, from 0; or set PARAMSERVER_RANK. With --mode asp, the default is a free rank",
+         flags.integer(0, 63), 0, "R", environment="PARAMSERVER_RANK"),
     Flag("--ranks", "number of workers (world size)", flags.integer(1, 64), 1, "N", environment="PARAMSERVER_RANKS"),
+    flags.MODE,
+    flags.STALENESS,
     Flag("--elastic", "elastic training: a step waits only for the live workers. Without --rank, the worker takes a "
          "free rank; --ranks is the maximum number of workers, 64 by default"),
     Flag("--min-workers", "with --elastic: minimum number of workers per step", flags.integer(1, 64), 1, "N"),
-    Flag("--steps", "train until the model reaches this step", flags.integer(1, 10**9), 400, "N"),
+    Flag("--steps", "train until the model reaches this step; with asp and ssp, until this rank does",
+         flags.integer(1, 10**9), 400, "N"),
     Flag("--pace-ms", "delay before each step, to simulate a larger network", flags.number(0, 60_000), 0.0, "MS"),
     Flag("--model", "the network: mlp or cnn", flags.choice("mlp", "cnn"), "mlp", "NAME"),
     Flag("--data", "digits (from scikit-learn), a .csv or .npz file, or a directory with IDX, CSV or .npz files or "
@@ -144,13 +150,19 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
     elastic, given = values["elastic"], values.given
     if not elastic and (least := values["min_workers"] or 1) > 1:
         problems.append(f"--min-workers {least} needs --elastic; without it, a step waits for all ranks")
+    mode = flags.mode_of(values, problems)
+    if elastic and mode != "bsp":
+        problems.append(f"--elastic cannot be used with --mode {mode}; asp already lets workers join and leave")
+        mode = "bsp"
     config = TrainConfig(
         # Flags that could not be read are a problem already; the rest is checked all the same.
         servers=",".join(values["servers"] or ("127.0.0.1:1",)),
         model_name=values["model_name"],
-        rank=values["rank"] if "rank" in given or not elastic else None,
-        ranks=values["ranks"] if "ranks" in given or not elastic else RANKS_MAX,
+        rank=values["rank"] if "rank" in given or not (elastic or mode == "asp") else None,
+        ranks=values["ranks"] if "ranks" in given or not (elastic or mode == "asp") else RANKS_MAX,
         elastic=elastic,
+        mode=mode,
+        staleness=values["staleness"] or 0,
         min_workers=values["min_workers"] if elastic else 1,
         steps=values["steps"],
         pace_ms=values["pace_ms"],
@@ -208,7 +220,7 @@ def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
         print(line, file=stream)
     rate = (result.step - result.first_step) / result.seconds if result.seconds > 0 else 0.0
     made = f"{result.step} steps ({result.first_step} before this start), {rate:.1f} steps/s"
-    claim = "" if result.bit_identical_claimed else "  bit-identical: not guaranteed on this device"
+    claim = "" if result.bit_identical_claimed else "  bit-identical: not guaranteed on this device or in this mode"
     print(f"done: {made}  accuracy {result.accuracy:.2%}  digest {result.digest}{claim}", file=stream, flush=True)
 
 

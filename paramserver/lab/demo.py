@@ -30,7 +30,7 @@ WORKERS = 2
 POLL_S = 0.02
 LEADERS_EVERY_S = 0.5
 MODEL_NAME = "digits"
-FAULTED, REFERENCE = "run 1 of 2", "run 2 of 2"
+FAULTED, REFERENCE, ONLY = "run 1 of 2", "run 2 of 2", "training"
 """The names of the runs on the screen."""
 
 
@@ -48,6 +48,8 @@ class DemoOptions:
     folder: Path | None = None
     model: str = "mlp"
     codec: str = "fp32"
+    mode: str = "bsp"
+    staleness: int = 3
     worker_flags: tuple[str, ...] = ()
     server_flags: tuple[str, ...] = ()
 
@@ -65,7 +67,12 @@ class DemoOptions:
     @property
     def flags_of_workers(self) -> tuple[str, ...]:
         codecs = tuple(f"{flag}={self.codec}" for flag in ("--codec", "--weights-codec", "--log-codec"))
-        return (f"--model={self.model}", *codecs, *self.worker_flags)
+        mode = (f"--mode={self.mode}",) * self.asynchronous + (f"--staleness={self.staleness}",) * (self.mode == "ssp")
+        return (f"--model={self.model}", *mode, *codecs, *self.worker_flags)
+
+    @property
+    def asynchronous(self) -> bool:
+        return self.mode != "bsp"
 
     @property
     def plan(self) -> Plan:
@@ -135,11 +142,12 @@ class Silent:
 
 @dataclass(frozen=True, slots=True)
 class DemoOutcome:
-    """Both runs and what they prove. `folder` still exists when the verdict is bad or it was asked for."""
+    """Both runs and what they prove. `folder` still exists when the verdict is bad or it was asked for.
+    Asynchronous training has no `reference`, because no two of its runs are equal."""
 
     verdict: Verdict
     faulted: RunResult
-    reference: RunResult
+    reference: RunResult | None
     folder: Path
 
 
@@ -153,8 +161,8 @@ def run_demo(
     reporter = reporter or Silent()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
     try:
-        faulted = train(options, options.plan, folder / "faulted", FAULTED, reporter)
-        reference = train(options, None, folder / "reference", REFERENCE, reporter)
+        faulted = train(options, options.plan, folder / "faulted", ONLY if options.asynchronous else FAULTED, reporter)
+        reference = None if options.asynchronous else train(options, None, folder / "reference", REFERENCE, reporter)
     except LabError as error:
         hint = error.hint or f"logs are in {folder}"
         raise LabError(error.cause, hint) from error
@@ -171,7 +179,7 @@ def run_demo(
 def conclude(
     options: DemoOptions,
     faulted: RunResult,
-    reference: RunResult,
+    reference: RunResult | None,
     folder: Path,
     tamper: Callable[[RunResult], RunResult] | None = None,
 ) -> DemoOutcome:
@@ -179,7 +187,11 @@ def conclude(
     if tamper is not None:
         faulted = tamper(faulted)
     requirements = Requirements(
-        steps=options.steps, margin=options.margin, accuracy_min=options.accuracy_min, replicas=SERVERS
+        steps=options.steps,
+        margin=options.margin,
+        accuracy_min=options.accuracy_min,
+        replicas=SERVERS,
+        mode=options.mode,
     )
     return DemoOutcome(judge(faulted, reference, requirements), faulted, reference, folder)
 
@@ -194,7 +206,7 @@ def train(options: DemoOptions, plan: Plan | None, folder: Path, run: str, repor
         faults = _inject(watch, plan) if plan is not None else ()
         watch.until_ended()
         cluster.await_ready(cluster.servers)  # the one that was killed may still be reading its log
-        final = read_final(cluster, MODEL_NAME, options.steps)
+        final = read_final(cluster, MODEL_NAME, options.steps * (WORKERS if options.asynchronous else 1))
         some = tuple(records.read(worker.record, rank) for rank, worker in sorted(cluster.workers.items()))
         result = RunResult(some, final, faults)
         reporter.ended(run, result)
@@ -215,7 +227,7 @@ def _inject(watch: _Watch, plan: Plan) -> tuple[Fault, ...]:
     cluster.start_server(leader, wait=False)
 
     watch.until_step(plan.kill_worker)
-    rank = WORKERS - 1
+    rank = watch.worker_to_kill()
     watch.say(f"kill -9 of worker {rank}; restarting it with the same command")
     worker_killed_s, worker_restarted_s = watch.restart_worker(rank)
     return (
@@ -265,6 +277,10 @@ class _Watch:
                 )
             )
             self._ranks[rank] = _Rank(process, Tail(process.record))
+
+    def worker_to_kill(self) -> int:
+        """In asynchronous training the slowest, because another may have finished."""
+        return min(self._ranks, key=lambda rank: self._ranks[rank].step) if self._options.asynchronous else WORKERS - 1
 
     def restart_worker(self, number: int) -> tuple[float, float]:
         """When it was killed, and when it was started again."""
@@ -362,7 +378,7 @@ class _Watch:
     def _why(self, waiting: int) -> str:
         """What that worker waits for, as this module knows it: the worker can only say which blocks are missing."""
         for number, rank in self._ranks.items():
-            if number != waiting and (rank.restarting or rank.step < 0):
+            if number != waiting and self._options.mode != "asp" and (rank.restarting or rank.step < 0):
                 return f"worker {number}, which is starting"
         return "a new leader" if self._down() else "a response"
 

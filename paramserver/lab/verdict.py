@@ -8,6 +8,8 @@ anything that is missing counts against the run; a fault without load before, du
   update that was applied twice without counting as a version shows in the bits, which then differ from the reference's.
 * bit-identical: every replica of every block of both runs has one version, one digest and the same weights, byte by
   byte.
+
+An asynchronous run has no reference. Each push is an update of its own, and replicas are compared with each other.
 """
 
 from __future__ import annotations
@@ -56,6 +58,7 @@ class Requirements:
     margin: int
     accuracy_min: float
     replicas: int
+    mode: str = "bsp"
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,15 +104,13 @@ class Verdict:
         }
 
 
-def judge(faulted: RunResult, reference: RunResult, requirements: Requirements) -> Verdict:
-    differences = compare(faulted.final, reference.final, requirements)
+def judge(faulted: RunResult, reference: RunResult | None, requirements: Requirements) -> Verdict:
+    differences = compare(faulted.final, (reference or faulted).final, requirements)
     accuracy = _accuracy(faulted.records)
     steps = min((record.last_step + 1 for record in faulted.records), default=0)
-    lost = count_lost(faulted)
-    duplicated = count_duplicated(faulted)
+    lost, duplicated = (count_lost(faulted), count_duplicated(faulted)) if reference else _miscounted(faulted)
     figures = tuple(
-        FaultFigure(fault.kind, fault.node, records.stall_ms(faulted.records, fault.at_s, fault.until_s))
-        for fault in faulted.faults
+        FaultFigure(fault.kind, fault.node, _stall_ms(faulted, fault, requirements)) for fault in faulted.faults
     )
     problems = [*invalid(faulted, requirements)]
     if steps != requirements.steps:
@@ -123,8 +124,10 @@ def judge(faulted: RunResult, reference: RunResult, requirements: Requirements) 
     if differences:
         shown = differences[:DIFFERENCES_SHOWN_MAX]
         more = [f"... and {len(differences) - len(shown)} more differences"] if len(differences) > len(shown) else []
-        problems += ["the final state differs from the run without faults", *shown, *more]
-    digests = {record.end.digest for run in (faulted, reference) for record in run.records if record.end is not None}
+        what = "from the run without faults" if reference else "between replicas"
+        problems += [f"the final state differs {what}", *shown, *more]
+    runs = (faulted, reference) if reference else ()  # asynchronous workers end at different times
+    digests = {record.end.digest for run in runs for record in run.records if record.end is not None}
     if len(digests) > 1:
         problems.append(f"workers ended with {len(digests)} different model digests")
     return Verdict(
@@ -134,7 +137,7 @@ def judge(faulted: RunResult, reference: RunResult, requirements: Requirements) 
         faults=figures,
         lost=lost,
         duplicated=duplicated,
-        bit_identical=not differences and len(digests) == 1,
+        bit_identical=not differences and len(digests) == bool(reference),
         problems=tuple(problems),
     )
 
@@ -186,27 +189,47 @@ def count_duplicated(run: RunResult) -> int:
     )
 
 
+def _miscounted(run: RunResult) -> tuple[int, int]:
+    """Lost and duplicated updates of an asynchronous run, in which a block's version counts the pushes of all ranks."""
+    pushed = sum(record.last_step + 1 for record in run.records)
+    versions = [[copy.version for copy in copies.values()] for copies in run.final.blocks.values()] or [[0]]
+    return sum(max(0, pushed - min(one)) for one in versions), sum(max(0, max(one) - pushed) for one in versions)
+
+
+def _stall_ms(run: RunResult, fault: Fault, requirements: Requirements) -> float:
+    """In ASP, training continues without a killed worker, so its own restart is no stall."""
+    if requirements.mode == "asp" and fault.kind == KILL_WORKER:
+        others = [record for record in run.records if record.rank != fault.node]
+        return max(0.0, records.stall_ms(others, fault.at_s, fault.until_s))  # NaN, if they have finished, gives 0
+    return records.stall_ms(run.records, fault.at_s, fault.until_s)
+
+
 def invalid(run: RunResult, requirements: Requirements) -> list[str]:
-    """Why the run does not count: for each fault there must be enough load before, during and after it."""
+    """Why the run does not count: for each fault there must be enough load before, during and after it. In ASP, the
+    load of any one worker suffices, because a faster worker may finish early."""
     problems = []
+    of_workers = max if requirements.mode == "asp" else min
     for number, fault in enumerate(run.faults):
         since = run.faults[number - 1].at_s if number else -math.inf
         following = run.faults[number + 1].at_s if number + 1 < len(run.faults) else math.inf
-        before = min((records.steps_between(record, since, fault.at_s) for record in run.records), default=0)
-        after = min((records.steps_between(record, fault.at_s, following) for record in run.records), default=0)
+        before = of_workers((records.steps_between(record, since, fault.at_s) for record in run.records), default=0)
+        after = of_workers((records.steps_between(record, fault.at_s, following) for record in run.records), default=0)
         name = f"invalid run: {fault.kind} {fault.node}"
         if before < requirements.margin:
             problems.append(f"{name}: {before} steps before it, not {requirements.margin}")
         if after < requirements.margin:
             problems.append(f"{name}: {after} steps after it, not {requirements.margin}")
-        if not _load_during(run, fault):
+        if not _load_during(run, fault, requirements):
             problems.append(f"{name}: no load while it lasted")
     return problems
 
 
-def _load_during(run: RunResult, fault: Fault) -> bool:
+def _load_during(run: RunResult, fault: Fault, requirements: Requirements) -> bool:
     """Whether there was load during the fault. With a dead server: steps were completed while it was down. With a dead
     worker no step can be completed; then the others must have completed steps before and after its death."""
+    if requirements.mode == "asp":
+        until_s = fault.restored_s if fault.kind == KILL_LEADER else math.inf
+        return any(records.steps_between(record, fault.at_s, until_s) > 0 for record in run.records)
     if fault.kind == KILL_LEADER:
         return all(records.steps_between(record, fault.at_s, fault.restored_s) > 0 for record in run.records)
     others = [record for record in run.records if record.rank != fault.node]

@@ -96,6 +96,21 @@ def test_with_bf16_on_the_way_and_in_the_log_the_bits_are_the_same_too(ran: Ran)
         assert (weights & 0xFFFF).any(), "servers keep fp32"
 
 
+@pytest.mark.parametrize("mode", ["asp", pytest.param("ssp", marks=pytest.mark.long)])
+def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
+    ran = run_it("--mode", mode)
+    assert ran.code == 0, ran.stderr
+    assert list(json.loads(ran.stdout.splitlines()[-1])) == KEYS
+    assert ran.outcome is not None
+    faulted, options = ran.outcome.faulted, replace(OPTIONS, mode=mode)
+    assert faulted.final.versions == {2 * OPTIONS.steps}
+    assert not demo.conclude(options, faulted, None, ran.outcome.folder, flip_one_bit).verdict.bit_identical
+    one_rank = replace(faulted, records=faulted.records[:1])
+    assert demo.conclude(options, one_rank, None, ran.outcome.folder).verdict.duplicated
+    three_ranks = replace(faulted, records=(*faulted.records, faulted.records[0]))
+    assert demo.conclude(options, three_ranks, None, ran.outcome.folder).verdict.lost
+
+
 def flip_one_bit(result: RunResult) -> RunResult:
     """The lowest bit of one weight on one replica."""
     blocks = {key: dict(copies) for key, copies in result.final.blocks.items()}

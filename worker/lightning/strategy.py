@@ -32,6 +32,7 @@ from paramserver.worker.lightning import checks, metrics
 from paramserver.worker.lightning.collectives import Collectives
 from paramserver.worker.lightning.progress import Progress
 from paramserver.worker.pytorch.embeddings import check_no_tables
+from paramserver.worker.spec import Asynchronous
 from paramserver.worker.torch import DistributedOptimizer
 
 log = logging.getLogger("paramserver")
@@ -78,6 +79,9 @@ class ParamServerStrategy(ParallelStrategy):
         if reserved := sorted(options.keys() & {"rank", "ranks", "max_grad_norm"}):
             hint = "the launcher sets the ranks, and Trainer(gradient_clip_val=...) sets the norm"
             raise checks.unsupported(f"the option {reserved[0]}", hint)
+        if isinstance(mode := options.get("mode"), Asynchronous):
+            hint = "Lightning's collective calls need all ranks at one step; use DistributedOptimizer in a plain loop"
+            raise checks.unsupported(f"mode={mode}", hint)
         self._name, self._timeout, self._options = name, timeout, options
         self._rank, self._ranks = rank_from_environment(None, None)
         self._collectives = Collectives(name, servers, self._rank, self._ranks, timeout)

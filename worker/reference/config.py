@@ -28,6 +28,7 @@ from paramserver.worker.reference.mixed import Mixed
 from paramserver.worker.reference.network import NETWORKS, Network, build
 
 PRECISIONS = ("fp32", "mixed")
+MODES = {"bsp": Mode.FIXED, "asp": Mode.ASP, "ssp": Mode.SSP}
 EVALUATE_EVERY_MIN = 25
 
 
@@ -46,8 +47,12 @@ class TrainConfig:
     """Workers come and go, and a step waits for those that are there."""
     min_workers: int = 1
     """With `elastic`: no step is made with fewer."""
+    mode: str = "bsp"
+    """One of MODES."""
+    staleness: int = 3
+    """With mode "ssp": how many steps a rank may be ahead of the slowest."""
     steps: int = 400
-    """The run ends when the model is at this version."""
+    """The run ends when this rank has reached this step."""
     pace_ms: float = 0.0
     """A wait before each step, as if the network were larger."""
     batch: int = 64
@@ -105,8 +110,8 @@ class TrainConfig:
             if value is not None and not low <= value <= high:
                 problems.append(f"{name} {value}: expected {low} to {high}")
         if self.rank is None:
-            if not self.elastic:
-                problems.append("rank None: expected a number, except with elastic")
+            if not self.elastic and self.mode != "asp":
+                problems.append("rank None: expected a number, except with elastic or asp")
         elif not 0 <= self.rank < self.ranks:
             problems.append(f"rank {self.rank}: expected 0 to {self.ranks - 1} (ranks is {self.ranks})")
         if not all(1 <= units <= 8192 for units in self.hidden):
@@ -115,6 +120,7 @@ class TrainConfig:
             ("device", devices.CHOICES),
             ("network", NETWORKS),
             ("precision", PRECISIONS),
+            ("mode", ("bsp",) if self.elastic else MODES),
             ("bad_rows", BAD_ROWS),
         ):
             if getattr(self, name) not in choices:
@@ -142,7 +148,8 @@ class TrainConfig:
             self.ranks,
             block_bytes=self.block_bytes,
             log_codec=self.log_codec,
-            mode=Mode.ELASTIC if self.elastic else Mode.FIXED,
+            mode=Mode.ELASTIC if self.elastic else MODES.get(self.mode, Mode.FIXED),
+            staleness=self.staleness if self.mode == "ssp" and not self.elastic else 0,
             min_workers=self.min_workers,
             # A step whose gradient float16 cannot hold is left out by all ranks together.
             non_finite=NonFinite.SKIP if self.precision == "mixed" else NonFinite.REJECT,

@@ -1,4 +1,4 @@
-"""The bundled training loop: a network on a data set of images, one rank of a synchronous run.
+"""The bundled training loop: a network on a data set of images, one rank of a run.
 
     train(TrainConfig(servers="127.0.0.1:7101", rank=0, ranks=2), on_event=print)
 
@@ -195,7 +195,7 @@ class _Run:
                 self._look_at_leaders(client)
         if found is None:
             found = self._evaluate(link)
-        claimed = self._device.name == "numpy"
+        claimed = self._device.name == "numpy" and not model.spec.mode.asynchronous
         ended = Ended(time.monotonic(), model.step, found, link.landed.digest(), claimed)
         self._emit(ended)
         return TrainResult(first_step, model.step, found, ended.digest, ended.time_s - began, claimed)
@@ -300,6 +300,8 @@ class _Patience:
                 self._absent = [] if self._asked.exception() is not None else self._asked.result()
             self._asked = model.absent_ranks(timeout=REPORT_S)
         spec = model.spec
+        if spec.mode is Mode.ASP:
+            return ""
         if spec.mode is Mode.ELASTIC:
             there = spec.ranks - len(self._absent)
             few = f"{there} worker{'s' * (there != 1)} there, and a step takes at least {spec.min_workers}: start more"

@@ -51,6 +51,7 @@ STEP_TIMEOUT_S = 10_000.0
 
 class SimulatedWorker:
     network: type[SimulatedNetwork] = SimulatedNetwork
+    engine: type[Engine] = Engine
 
     def __init__(self, system: SystemLoad, rank: int) -> None:
         self.rank = rank
@@ -170,7 +171,7 @@ class SimulatedWorker:
             network=network, cluster=cluster, routes=routes, catalogue=catalogue, aside=without_threads
         )
         described = await initializer.run(described, initial)
-        engine = Engine(
+        engine = self.engine(
             network=network,
             cluster=cluster,
             routes=routes,

@@ -45,6 +45,8 @@ class StepFigures(Spectator):
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self.models: OrderedDict[int, ModelWaits] = OrderedDict()
+        self.staleness: OrderedDict[int, dict[int, tuple[int, int]]] = OrderedDict()
+        """By asynchronous model and rank: the number of pushes, and the sum of their staleness."""
         self._commits = [0] * (len(COMMIT_STEPS_S) + 1)
         self.commits_s = 0.0
         """All commits together."""
@@ -65,6 +67,14 @@ class StepFigures(Spectator):
         of = waits.ranks.setdefault(min(rank, RANKS_MAX), RankWaits())
         of.late_s += now_s - waits.since_s
         of.last += last
+
+    def applied_late(self, model: int, rank: int, staleness: int) -> None:
+        ranks = self.staleness.setdefault(model, {})
+        self.staleness.move_to_end(model)
+        if len(self.staleness) > MODELS_MAX:
+            self.staleness.popitem(last=False)
+        count, total = ranks.get(rank, (0, 0))
+        ranks[rank] = count + 1, total + staleness
 
     def proposed(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
         begin_s = self._now_s()

@@ -235,3 +235,20 @@ def test_groups_a_schedule_and_clipping_are_those_of_optax(cluster: Cluster) -> 
             assert ours.model.grad_norm == pytest.approx(float(optax.tree.norm(grads)), rel=1e-5)
     for name in params:
         np.testing.assert_allclose(params[name], expected[name], rtol=1e-4)
+
+
+@pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(2)], ids=str)
+def test_asynchronous_ranks_update_in_turn_as_one_optax_optimizer(cluster: Cluster, mode: Any) -> None:
+    shared, reference = {"w": jnp.arange(5, dtype=jnp.float32)}, optax.adam(0.1)
+    moments = reference.init(shared)
+    with paramserver.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
+        options = {"optimizer": paramserver.adam(0.1), "ranks": 2, "mode": mode}
+        ranks = [paramserver.jax.optimizer(client, f"in turn {mode}", rank=rank, **options) for rank in (0, 1)]
+        states, seen = [one.init(shared) for one in ranks], [one.pull() for one in ranks]
+        for rank in (0, 0, 1, 0, 1):
+            grads = jax.grad(lambda params: jnp.sum(params["w"] ** 2))(seen[rank])
+            updates, moments = reference.update(grads, moments)
+            shared = optax.apply_updates(shared, updates)
+            seen[rank], states[rank] = ranks[rank].step(grads, states[rank])
+            np.testing.assert_allclose(seen[rank]["w"], shared["w"], rtol=RTOL)
+        assert [state.step for state in states] == [3, 2]

@@ -246,6 +246,20 @@ def test_one_blas_thread_before_numpy_unless_the_environment_says_otherwise(word
     assert ran.stdout.splitlines()[-1].split() == ["1", "3", "1"], ran.stderr
 
 
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        (["--mode=ssp", "--staleness=-1"], "--staleness"),
+        (["--mode=asp", "--staleness=2"], "--staleness needs --mode ssp"),
+        (["--mode=ssp", "--elastic"], "--elastic cannot be used with --mode ssp"),
+    ],
+)
+def test_flags_that_do_not_fit_the_mode_are_named(words: list[str], problem: str) -> None:
+    with pytest.raises(UsageProblems) as caught:
+        run_command(Command("worker", "", "paramserver.cli.worker"), ["--servers=127.0.0.1:7101", *words])
+    assert [problem in one for one in caught.value.problems] == [True]
+
+
 def test_a_least_number_of_workers_is_for_those_that_come_and_go() -> None:
     with pytest.raises(UsageProblems) as caught:
         run_command(

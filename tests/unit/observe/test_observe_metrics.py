@@ -67,7 +67,8 @@ def everything() -> str:
     async def status(_: pb.StatusRequest) -> pb.NodeStatus:
         return pb.NodeStatus(node=1, state="serving", groups=[state])
 
-    one = metrics([shard(7, "mine")], load, steps)
+    steps.applied_late(8, 0, 1)
+    one = metrics([shard(7, "mine"), asynchronous_shard(8, "async", (1,))], load, steps)
     one._status = status
     rounds = (Round(3, 4, (Member(1, 1, 1),), late=(0,)), Round(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)))
     model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds)
@@ -93,6 +94,23 @@ def test_steps_wait_for_the_late_rank() -> None:
     assert 'paramserver_rank_late_seconds_total{model="mine",rank="1"} 1.5' in text
     assert 'paramserver_rank_last_total{model="mine",rank="1"} 3.0' in text
     assert 'paramserver_model_steps_total{model="mine"} 3.0' in text
+
+
+def asynchronous_shard(model: int, name: str, clocks: tuple[int, ...]) -> Any:
+    one = shard(model, name, sum(clocks), Mode.ASP)
+    one.info.create.first_block, one.published[0].clocks = 0, clocks
+    return one
+
+
+def test_staleness_is_reported_for_each_rank_that_has_pushed() -> None:
+    steps = StepFigures(Clock())
+    for staleness in (4, 1):
+        steps.applied_late(7, 2, staleness)
+    text = text_of([asynchronous_shard(7, "mine", (5, 0, 2))], Load(), steps)
+    assert 'paramserver_rank_staleness_count{model="mine",rank="2"} 2.0' in text
+    assert 'paramserver_rank_staleness_sum{model="mine",rank="2"} 5.0' in text
+    assert 'paramserver_rank_lag_steps{model="mine",rank="2"} 3.0' in text
+    assert 'rank="1"' not in text
 
 
 def test_streams_of_rounds_are_told_apart() -> None:

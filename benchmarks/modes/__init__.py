@@ -1,0 +1,1 @@
+"""Compare the synchronous and asynchronous training modes. See docs/benchmarks/modes.md."""

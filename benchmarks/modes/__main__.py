@@ -1,0 +1,44 @@
+"""Compare the synchronous and asynchronous training modes. See docs/benchmarks/modes.md."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+os.environ["OMP_NUM_THREADS"] = "1"  # before NumPy is imported
+
+from benchmarks.common import machine, results
+from benchmarks.modes import dense
+from benchmarks.modes.workers import team
+
+ROWS = {"straggler": dense.straggler, "jitter": dense.jitter, "cost": dense.cost, "accuracy": dense.accuracy}
+STORED = Path(__file__).resolve().parents[1] / "results" / "modes.json"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.modes", description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="the rows to run (default: all)")
+    parser.add_argument("--quick", action="store_true", help="use small sizes, and store nothing without --out")
+    parser.add_argument("--out", type=Path, help="the file to merge into (default: benchmarks/results/modes.json)")
+    arguments = parser.parse_args()
+    out = arguments.out or (None if arguments.quick else STORED)
+    context = {"command": machine.command("modes"), "machine": machine.machine(), "versions": machine.versions()}
+    rows = {}
+    with team() as workers:
+        for name in arguments.only:
+            print(f"running {name}", file=sys.stderr, flush=True)
+            start = time.monotonic()
+            rows[name] = ROWS[name](workers, arguments.quick) | context | {"wall_s": round(time.monotonic() - start)}
+            if out:  # after every row, so that a later failure loses nothing
+                stored = (json.loads(out.read_text())["rows"] if out.exists() else {}) | {name: rows[name]}
+                results.save({"rows": {one: stored[one] for one in ROWS if one in stored}}, str(out))
+    results.write({"rows": rows}, None)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,35 @@
+"""The tables of docs/benchmarks/modes.md."""
+
+from __future__ import annotations
+
+from statistics import mean, median
+from typing import Any
+
+from benchmarks.common.markdown import grid, sourced
+
+WORKLOADS = {
+    "straggler": "One worker is always 5 times slower",
+    "jitter": "A random worker is 5 times slower in each step",
+    "cost": "No stragglers and no sleep",
+}
+
+
+def throughput(result: dict[str, Any]) -> str:
+    lines = []
+    for name, workload in WORKLOADS.items():
+        samples = result["rows"][name]["samples"]
+        for index, (mode, found) in enumerate(samples.items()):
+            ratio = f"{median(found) / median(samples['BSP']):.2f}"
+            lines.append((workload * (not index), mode, len(found), median(found), min(found), ratio))
+    head = ("Workload", "Mode", "Runs", "Median samples/s", "Worst", "Ratio to BSP")
+    return sourced(grid(head, lines), result["rows"]["straggler"])
+
+
+def accuracy(result: dict[str, Any]) -> str:
+    row = result["rows"]["accuracy"]
+    baseline = mean(row["samples"]["BSP"])
+    lines = [
+        (mode, len(found), f"{mean(found):.2f}%", f"{min(found):.2f}%", f"{mean(found) - baseline:+.2f}")
+        for mode, found in row["samples"].items()
+    ]
+    return sourced(grid(("Mode", "Seeds", "Mean accuracy", "Worst", "Points from BSP"), lines), row)

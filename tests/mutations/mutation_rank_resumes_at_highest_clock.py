@@ -1,0 +1,21 @@
+"""A restarted rank takes half a push for a complete one."""
+
+import pytest
+
+from paramserver.worker.cluster.rank_lease import RankLease
+from paramserver.worker.consistency import LINEARIZABLE
+from paramserver.worker.push.asynchronous import AsyncEngine
+
+NAME = "rank_resumes_at_highest_clock"
+HAZARD = "39: one sequence number for all blocks hides half a push (Y2)"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_counting.py::test_asp_counts_every_push_once",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def highest(self: AsyncEngine, lease: RankLease) -> int:
+        found = await self._puller.states(consistency=LINEARIZABLE)
+        return max(one.clocks[lease.rank] for one in found.values())
+
+    monkeypatch.setattr(AsyncEngine, "_first_step", highest)
