@@ -33,7 +33,7 @@ def cost(team: Team, quick: bool) -> dict[str, Any]:
 
 
 def accuracy(team: Team, quick: bool) -> dict[str, Any]:
-    steps, seeds = (20, 1) if quick else (300, 5)
+    steps, seeds = (20, 1) if quick else (200, 5)
     samples: dict[str, list[float]] = {mode: [] for mode in MODES}
     for seed in range(1, seeds + 1):
         for mode, found in samples.items():

@@ -16,17 +16,19 @@ WORKLOADS = {
 
 def throughput(result: dict[str, Any]) -> str:
     lines = []
-    for name, workload in WORKLOADS.items():
-        samples = result["rows"][name]["samples"]
+    rows = {workload: result["rows"][name] for name, workload in WORKLOADS.items() if name in result["rows"]}
+    for workload, row in rows.items():
+        samples = row["samples"]
         for index, (mode, found) in enumerate(samples.items()):
             ratio = f"{median(found) / median(samples['BSP']):.2f}"
             lines.append((workload * (not index), mode, len(found), median(found), min(found), ratio))
     head = ("Workload", "Mode", "Runs", "Median samples/s", "Worst", "Ratio to BSP")
-    return sourced(grid(head, lines), result["rows"]["straggler"])
+    return sourced(grid(head, lines), next(iter(rows.values())))
 
 
 def accuracy(result: dict[str, Any]) -> str:
-    row = result["rows"]["accuracy"]
+    if (row := result["rows"].get("accuracy")) is None:
+        return "Not measured."
     baseline = mean(row["samples"]["BSP"])
     lines = [
         (mode, len(found), f"{mean(found):.2f}%", f"{min(found):.2f}%", f"{mean(found) - baseline:+.2f}")

@@ -32,7 +32,7 @@ class Job:
     mode: str
     seed: int = 1
     steps: int = 10**9
-    seconds: float = TIMEOUT_S
+    seconds: float = 3600.0
     compute_ms: float = 0.0
     straggler: str = "none"
 

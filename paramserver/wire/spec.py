@@ -116,7 +116,7 @@ class Mode(IntEnum):
         return self is Mode.ASP or self is Mode.SSP
 
 
-TABLE_MODES = frozenset({Mode.FIXED, Mode.ELASTIC})
+TABLE_MODES = frozenset({Mode.FIXED, Mode.ELASTIC, Mode.ASP, Mode.SSP})
 """The modes in which a model can have tables."""
 
 CODEC_NAMES = {

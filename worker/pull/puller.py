@@ -166,6 +166,13 @@ class Puller:
         """As `versions`, with all that is known of each block."""
         return await self.pull(Want(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
 
+    async def part_states(self, want: Want) -> dict[int, PulledBlock]:
+        """Pull the parts of the model's tables, which are blocks without elements, for their versions and clocks."""
+        order, model = _Order(want, np.empty(0, FLOAT), {}), self._model()
+        shards = model.shards[: model.parts]
+        await all_of(self._piece(shard, {self._layout.blocks + part}, order) for part, shard in enumerate(shards))
+        return order.got
+
     async def _group(self, shard: Shard, missing: list[int], order: _Order, at_once_max: int) -> None:
         size = max(1, min(PIECE_BLOCKS_MAX, PIECE_BYTES // max(1, self._layout.block_bytes(0))))
         pieces = deque(set(missing[start : start + size]) for start in range(0, len(missing), size))
@@ -277,7 +284,7 @@ class Puller:
             model=model.model,
             generation=model.generation,
             placement_epoch=model.placement_epoch,
-            blocks=sorted(missing) if len(missing) != shard.count else (),
+            blocks=sorted(missing) if len(missing) != shard.count or max(missing) >= self._layout.blocks else (),
             codec=int(self._codec),  # type: ignore[arg-type]
             if_newer_than=want.newer_than,
             part=want.part,

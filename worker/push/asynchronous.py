@@ -7,7 +7,8 @@ half-a-push), and which weights it reads: the newest that contain its own pushes
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import asyncio
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,12 +16,15 @@ from paramserver.wire import clocks
 from paramserver.wire.frames import SKIPPED, BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import Mode
+from paramserver.wire.tables.keys import Hashes
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.consistency import ANY, LINEARIZABLE, Consistency
 from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
 from paramserver.worker.pull.puller import PulledBlock, Want
 from paramserver.worker.push.engine import ABSENT_HINT, Arrived, Engine, StepInFlight, mark
 from paramserver.worker.push.group_step import GroupStep, ranges
+from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.tables.lookup import Found
 
 
 class AsyncGroupStep(GroupStep):
@@ -32,9 +36,9 @@ class AsyncGroupStep(GroupStep):
         self._base_version = base_version
         self.seen: dict[int, PulledBlock] = {}
 
-    def _frame(self, block: int) -> PushFrame:
-        frame = super()._frame(block)
-        return frame if block else replace(frame, base_version=self._base_version)
+    def next_frame(self) -> PushFrame | None:
+        frame = super().next_frame()
+        return frame if frame is None or frame.block else replace(frame, base_version=self._base_version)
 
     def _check_version(self, frame: BlockFrame) -> None:
         acknowledges = frame.status in (BlockStatus.APPLIED, BlockStatus.DUPLICATE)
@@ -50,6 +54,10 @@ class AsyncGroupStep(GroupStep):
             self.seen[frame.block] = PulledBlock(frame.version, clocks=frame.clocks)
 
 
+class AsyncRowStep(AsyncGroupStep, RowStep):
+    """The same for a model with tables."""
+
+
 class AsyncEngine(Engine):
     _base_version: int | None = None
     _clocks: clocks.Clocks = ()
@@ -58,6 +66,8 @@ class AsyncEngine(Engine):
     async def _first_step(self, lease: RankLease) -> int:
         """The claim has fenced the rank's earlier process in every group, so its clocks no longer change."""
         found = await self._puller.states(consistency=LINEARIZABLE)
+        if self.layout.blocks:
+            found |= await self._puller.part_states(Want(consistency=LINEARIZABLE))
         self._note(found, with_weights=False)
         return self._clocks[lease.rank]
 
@@ -65,15 +75,16 @@ class AsyncEngine(Engine):
     def can_hold(self) -> bool:
         return False
 
-    def _group_step(self, **step: Any) -> GroupStep:
-        return AsyncGroupStep(rank=self._held().rank, base_version=self._base_version, **step)
+    def _group_step(self, number: int, **step: Any) -> GroupStep:
+        step |= {"rank": self._held().rank, "base_version": self._base_version}
+        return AsyncRowStep(number=number, **step) if self.model.parts else AsyncGroupStep(**step)
 
     # --- the end of a step
 
     async def _fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
         try:
             if flight.tensors is not None:
-                got = await self._puller.pull(self._want(flight.step + 1), flight.tensors.flat, missing)
+                got = await self._puller.pull(self._want(flight.step + 1, self._seen), flight.tensors.flat, missing)
                 self._finish(flight, got)
         except ParameterServerError as error:
             self._fail(error)
@@ -85,13 +96,13 @@ class AsyncEngine(Engine):
         self.step, flight.version = flight.step + 1, min(got.values()).version
         self.norm = SKIPPED if parts[0].kind is PushKind.SKIP else flight.control.norm
         if flight.tensors is not None:
-            mark(flight.tensors, got)
+            mark(flight.tensors, {block: one for block, one in got.items() if block < self.layout.blocks} or got)
         if not flight.done.done():
             flight.done.set_result(None)
 
     def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
         self._clocks = clocks.lowest(one.clocks for one in got.values())
-        if len(got) == self.layout.blocks:
+        if all(block in got for block in range(self.layout.blocks or self.blocks)):
             self._seen = max(self._seen, min(got.values()).version)
         if with_weights and 0 in got:
             self._base_version = got[0].version
@@ -102,7 +113,25 @@ class AsyncEngine(Engine):
         """Weights with which this rank may compute `step`."""
         spec, least = self.model.spec, clocks.floor(self.model.spec, step)
         wanted = () if self.rank is None else tuple(step if rank == self.rank else least for rank in range(spec.ranks))
-        return Want(None, max(min_version, self._seen), consistency, min_clocks=wanted)
+        return Want(None, min_version, consistency, min_clocks=wanted)
+
+    def _reject_version(self, version: int | None) -> None:
+        if version is not None:
+            raise InvalidArgument(
+                f"version={version}: model {self.model.spec.name!r} is asynchronous, so its blocks share no version",
+                "omit version=, or pass min_version=",
+            )
+
+    async def read_rows(self, hashes: Sequence[Hashes], want: Want | None) -> Found:
+        if want is None and self._flight is not None and self.in_flight and self._flight.control.rows is not None:
+            await asyncio.wait([self._flight.done])
+        self.check()
+        want = want or Want()
+        self._reject_version(want.version)
+        found = await self.rows.read(hashes, self._want(self.step, want.min_version, want.consistency))
+        if not self.layout.blocks:
+            self._base_version = found.version
+        return found
 
     async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
         await self.pull(tensors)
@@ -120,12 +149,8 @@ class AsyncEngine(Engine):
         """Pull each block as a replica has it now. Returns None unless all blocks are above `if_newer_than`, because
         half a push can leave some blocks ahead for good."""
         self.check()
-        if version is not None:
-            raise InvalidArgument(
-                f"version={version}: model {self.model.spec.name!r} is asynchronous, so its blocks share no version",
-                "omit version=, or pass min_version=",
-            )
-        least = min_version or 0
+        self._reject_version(version)
+        least = max(min_version or 0, self._seen)
         if if_newer_than is not None:
             if min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
                 return None

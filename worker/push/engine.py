@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, TypeVar
@@ -23,6 +23,7 @@ from paramserver.wire.gradient_codecs import PushCodec
 from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import GradientCodec, Mode
+from paramserver.wire.tables.keys import Hashes
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster, Watchers
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
@@ -38,9 +39,9 @@ from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.group_step import GroupStep, ranges
-from paramserver.worker.push.row_step import step_for
+from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
-from paramserver.worker.tables.lookup import RowReader
+from paramserver.worker.tables.lookup import Found, RowReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import Budget
@@ -226,7 +227,8 @@ class Engine:
         control = control or StepControl(self.layout)
         control.changed, control.blocks = self._nudge, self.blocks
         parts = {
-            shard.group: step_for(self.model, shard, self._group_step)(
+            shard.group: self._group_step(
+                number,
                 step=step,
                 first=shard.first,
                 count=shard.count,
@@ -241,7 +243,7 @@ class Engine:
                 ready=ready,
                 control=control,
             )
-            for shard in self.model.shards
+            for number, shard in enumerate(self.model.shards)
         }
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         flight = StepInFlight(
@@ -256,8 +258,9 @@ class Engine:
                 self._pushers[group].resume()  # it is sent before anybody waits for it
         return flight
 
-    def _group_step(self, **step: Any) -> GroupStep:
-        return GroupStep(**step)
+    def _group_step(self, number: int, **step: Any) -> GroupStep:
+        """The share of a step that goes to the shard at position `number`."""
+        return RowStep(number, **step) if self.model.parts else GroupStep(**step)
 
     def hand_over(self, blocks: Collection[int]) -> None:
         """The gradient of these blocks is final, too: they may be sent. Only for a step that was begun with `ready`."""
@@ -488,6 +491,13 @@ class Engine:
     async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
         """Pull the weights that follow a step which is done."""
         await self.pull(tensors, version=flight.version)
+
+    async def read_rows(self, hashes: Sequence[Hashes], want: Want | None) -> Found:
+        """`want` None: the rows for this rank's next step, or the newest for a handle without a rank."""
+        self.check()
+        if want is None and self.rank is not None:
+            return await self.at_own_step(lambda version: self.rows.read(hashes, Want(version)))
+        return await self.rows.read(hashes, want or Want())
 
     async def at_own_step(self, read: Callable[[int], Awaitable[T]]) -> T:
         """Read the version that this rank computes its next step with. If a step was submitted, wait for it first. An

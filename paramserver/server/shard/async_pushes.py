@@ -13,7 +13,8 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.server.shard.aggregation import SUM_THREAD, AggregatorHost, GradientAggregator, view_changed
 from paramserver.server.shard.encodings import EncodedBlock
-from paramserver.server.shard.open_sum import Complete, OpenSum, SumFailure, Summed
+from paramserver.server.shard.kinds import sum_of
+from paramserver.server.shard.open_sum import Complete, SumFailure, Summed
 from paramserver.server.shard.results import Duplicate, Rejected, Updated
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.streams import PushStream, StreamState
@@ -31,7 +32,7 @@ class _Push:
     index: int
     step: int
     base_version: int | None
-    command: Complete | None = None
+    encoded: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +56,8 @@ class AsyncPushes(GradientAggregator):
         """By rank and block index."""
         self._waiters: dict[int, dict[int, _Waiter]] = {}
         """By block index and rank."""
-        self._unlogged: list[_Push] = []
-        """Pushes that the log was too busy to take."""
+        self._unlogged: list[tuple[_Push, Complete]] = []
+        """Commands that the log was too busy to take."""
         self._alone: dict[int, ShardInfo] = {}
         super().__init__(shard, leader, window=window)
 
@@ -69,7 +70,7 @@ class AsyncPushes(GradientAggregator):
         self._alone.clear()
 
     def drained(self) -> bool:
-        encoded = all(push.command is not None for pushes in self._pushes.values() for push in pushes.values())
+        encoded = all(push.encoded for pushes in self._pushes.values() for push in pushes.values())
         return encoded and not self._unlogged
 
     # --- admission
@@ -116,7 +117,7 @@ class AsyncPushes(GradientAggregator):
     def _begin(self, push: _Push, frame: PushFrame) -> None:
         self._pushes[push.rank][push.index] = push
         self._leader.count("pushes_taken")
-        alone = OpenSum(self._info_of(push.rank), frame.block, push.step, frame.plan)
+        alone = sum_of(self.info, push.index)(self._info_of(push.rank), frame.block, push.step, frame.plan)
         self._leader.effects.post(
             self._leader.run,
             SUM_THREAD,
@@ -144,8 +145,9 @@ class AsyncPushes(GradientAggregator):
 
     def _encoded(self, push: _Push, outcome: Summed | SumFailure | None) -> None:
         if self._is_open(push) and isinstance(outcome, Summed):
-            push.command = outcome.complete()
-            self._log(push)
+            push.encoded, first = True, outcome.complete()
+            for command in (first, *first.more):
+                self._log(push, command)
         elif self._is_open(push) and isinstance(outcome, SumFailure):
             self._leader.count(f"pushes_refused_{outcome.refusal.reason.value.lower()}")
             self._leader.count(f"rejected_model_{self.info.create.model}_rank_{push.rank}")
@@ -155,11 +157,11 @@ class AsyncPushes(GradientAggregator):
             self.try_all_held()
         self._leader.effects.flush()
 
-    def _log(self, push: _Push) -> None:
+    def _log(self, push: _Push, command: Complete) -> None:
         def done(outcome: Outcome) -> None:
             if self._is_open(push) and isinstance(outcome, Refused):
                 if outcome.busy:
-                    self._unlogged.append(push)
+                    self._unlogged.append((push, command))
                 elif outcome.full:
                     self._leader.count("pushes_refused_disk_full")
                     self.end_all(disk_full(self._leader.group))
@@ -167,13 +169,13 @@ class AsyncPushes(GradientAggregator):
                     self.end_all(self._leader.not_leader())
             self._leader.effects.flush()
 
-        if self._is_open(push) and push.command is not None:
-            self._leader.effects.post(self._leader.propose, push.command.payload, push.command.crc, done)
+        if self._is_open(push):
+            self._leader.effects.post(self._leader.propose, command.payload, command.crc, done)
 
     def propose_again(self) -> None:
         waiting, self._unlogged = self._unlogged, []
-        for push in waiting:
-            self._log(push)
+        for push, command in waiting:
+            self._log(push, command)
 
     # --- results
 
@@ -218,7 +220,7 @@ class AsyncPushes(GradientAggregator):
         return now[rank] > step and min(now) >= clocks.floor(self.info.create.spec, step + 1)
 
     def _respond(self, index: int, waiter: _Waiter, now: Published) -> None:
-        block, stream, encodings = self.info.create.first_block + index, waiter.stream, now.encodings
+        block, stream, encodings = self.info.block_at(index), waiter.stream, now.encodings
 
         def reply(encoded: EncodedBlock | None) -> None:
             if stream.state is StreamState.OPEN:

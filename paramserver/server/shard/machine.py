@@ -166,11 +166,9 @@ class ShardMachine:
         codec = info.codec_of(command.block, spec.log_codec)
         if command.elements != found.elements(index) or command.codec is not codec or not _fits(command, spec):
             return _rejected(command, RejectReason.MALFORMED, version)
-        if ticks:
-            if min(ticks) < clocks.floor(spec, command.step):
-                return _rejected(command, RejectReason.AHEAD, version)
-            found.tick(index, rank)
-        elif info.steps.holds(command.step):
+        if ticks and min(ticks) < clocks.floor(spec, command.step):
+            return _rejected(command, RejectReason.AHEAD, version)
+        if not ticks and info.steps.holds(command.step):
             return _rejected(command, RejectReason.HELD, version)
         if command.kind is PushKind.GRADIENT:
             try:
@@ -180,7 +178,9 @@ class ShardMachine:
             if now.version == version:
                 return Stored(model=command.model, block=command.block, epoch=0)
         else:
-            now = found.pass_over(index, None if command.grouped is None else command.grouped.norm)
+            now = found.pass_over(
+                index, None if command.grouped is None else command.grouped.norm, command.contributors
+            )
         if now.encodings is None:
             raise InvariantViolated("an updated block has no weights")
         return Updated(

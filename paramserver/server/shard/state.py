@@ -374,22 +374,25 @@ class Shard:
         if slots_out is not private.slots:
             self._release(index, private.slots)
         self.private[index] = Private(slots_out, (*scalars, *ticks), private.initial_epoch, private.parts)
+        self._tick(index, command.contributors)
         return self._publish(index, out, crc32c(out.data.cast("B")) if checksum.crc is None else checksum.crc)
 
-    def pass_over(self, index: int, norm: float | None = None) -> Published:
+    def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> Published:
         """Raise the version for a skipped or empty step. Only the step's `norm` is stored, if the model keeps it."""
         block, private = self.published[index], self.private[index]
         if norm is not None:
             self.private[index] = replace(private, scalars=(norm, *private.scalars[1:]))
         if block.weights is None:
             raise ValueError("a block without weights has no next version")
+        self._tick(index, contributors)
         return self._publish(index, block.weights, block.crc, block.encodings)
 
-    def tick(self, index: int, rank: int) -> None:
-        """Count a push of that rank. The caller then makes the block's next version, which publishes the clock."""
-        scalars = list(self.private[index].scalars)
-        scalars[rank - self.info.create.spec.ranks] += 1
-        self.private[index] = replace(self.private[index], scalars=tuple(scalars))
+    def _tick(self, index: int, contributors: int) -> None:
+        """In an asynchronous model, count the push of the only contributor."""
+        if self.published[index].clocks:
+            scalars = list(self.private[index].scalars)
+            scalars[contributors.bit_length() - 1 - self.info.create.spec.ranks] += 1
+            self.private[index] = replace(self.private[index], scalars=tuple(scalars))
 
     def _fresh(self, block: Published) -> Flat:
         """New memory for the next version, which no other thread can see yet."""

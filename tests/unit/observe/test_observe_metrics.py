@@ -98,7 +98,7 @@ def test_steps_wait_for_the_late_rank() -> None:
 
 def asynchronous_shard(model: int, name: str, clocks: tuple[int, ...]) -> Any:
     one = shard(model, name, sum(clocks), Mode.ASP)
-    one.info.create.first_block, one.published[0].clocks = 0, clocks
+    one.info.index_of, one.published[0].clocks = lambda block: block, clocks
     return one
 
 

@@ -1,0 +1,85 @@
+"""Embedding tables in ASP and SSP, on real servers. Each push of rank r adds 1 to column r of the rows of all KEYS."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver import errors
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.simulation.table_reference import ReferenceTable
+from tests.process.small import SMALL
+from tests.process.test_process_upgrade import CALM
+
+RANKS = 3
+KEYS = np.arange(2000)
+"""With blocks of 4,096 bytes, each part's share of a push is several log entries."""
+DENSE = {"w": np.zeros(RANKS, np.float32)}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(options=ServerOptions(flags=(*SMALL.flags, *CALM))) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster):
+    with paramserver.connect(cluster.endpoints, timeout=100) as connected:
+        yield connected
+
+
+def opened(client, name, mode, rank=None, *, dense=True, optimizer=None):
+    table = paramserver.table(RANKS, optimizer or paramserver.sgd(1.0), max_rows=10_000, buckets=8, init_scale=0.0)
+    tensors = {"tensors": DENSE, "optimizer": paramserver.sgd(1.0), "initial": DENSE} if dense else {}
+    return client.model(name, tables={"ids": table}, mode=mode, ranks=RANKS, rank=rank, block_bytes=4096, **tensors)
+
+
+def push(model):
+    one = -np.eye(RANKS, dtype=np.float32)[model.rank]
+    return model.push_pull({"w": one} if model.spec.tensors else {}, rows={"ids": (KEYS, np.tile(one, (len(KEYS), 1)))})
+
+
+def count_up(model, steps):
+    for step in model.steps(steps):
+        rows = model.tables["ids"].lookup(KEYS)
+        assert (rows[:, model.rank] >= step).all()
+        assert model.spec.mode.name == "ASP" or rows.min() >= step - model.spec.staleness
+        push(model).result()
+
+
+@pytest.mark.parametrize(("mode", "dense"), [(paramserver.asp(), False), (paramserver.ssp(1), True)], ids=str)
+def test_every_push_counts_once_through_a_failover_and_an_abandoned_step(cluster, client, mode, dense):
+    name, steps = f"counting {mode}", 25
+    models = [opened(client, name, mode, rank, dense=dense) for rank in range(RANKS)]
+    reader = client.model(name)
+    with ThreadPoolExecutor(2) as pool:
+        work = [pool.submit(count_up, model, steps) for model in models[:2]]
+        count_up(models[2], 5)
+        push(models[2])
+        killed = cluster.leader_of(reader.groups[-1])
+        cluster.kill(killed)
+        models[2].close(release=False)
+        count_up(client.model(name, rank=2), steps)
+        assert [one.result() for one in work] == [None, None]
+    cluster.start_server(killed)
+    assert (reader.tables["ids"].lookup(KEYS, consistency=paramserver.LINEARIZABLE) == steps).all()
+    weights = reader.pull(consistency=paramserver.LINEARIZABLE)
+    assert weights.clocks == (steps,) * RANKS
+    assert not dense or (weights["w"] == steps).all()
+    assert cluster.command("health", "--wait", "60").returncode == 0
+
+
+def test_pushes_in_turn_equal_the_reference_with_one_step_per_push(client):
+    models = [opened(client, "in turn", paramserver.asp(), rank, optimizer=paramserver.adam(0.1)) for rank in (0, 1)]
+    reference, source = ReferenceTable(models[0].spec.tables[0]), np.random.default_rng(0)
+    for rank in (0, 0, 1, 0, 1):
+        rows = source.integers(0, 50, 40), source.normal(size=(40, RANKS)).astype(np.float32)
+        models[rank].push(DENSE, rows={"ids": rows}).result()
+        reference.step([rows], 1)
+        assert models[rank].tables["ids"].lookup(KEYS[:50]).tobytes() == reference.lookup(KEYS[:50]).tobytes()
+    with pytest.raises(errors.InvalidArgument, match=r"version=3.*asynchronous"):
+        models[0].tables["ids"].lookup(KEYS, version=3)
