@@ -335,7 +335,9 @@ def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
         version, weights = checkpoint.step, checkpoint.weights
         if unfinished is not None and block in updated:
             version, weights = version + 1, unfinished.weights
-        if (right := parts.get(block)) is None:
+        if block in parts:
+            version, right = parts[block]
+        else:
             slots = () if layout.holds_buffers(block) else checkpoint.slots
             arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *slots)]
             scalars = checkpoint.scalars[block, : len(first_scalars(layout, block))]  # the file pads shorter rows

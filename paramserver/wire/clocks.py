@@ -33,6 +33,18 @@ def in_scalars(spec: ModelSpec, scalars: tuple[float, ...]) -> Clocks:
     return tuple(map(int, split(spec, scalars)[1]))
 
 
+def ending(scalars: tuple[float, ...], clocks: Clocks) -> tuple[float, ...]:
+    """A block's scalars with these clocks in place of its own."""
+    return (*scalars[: len(scalars) - len(clocks)], *map(float, clocks))
+
+
+def of_parts(saved: Sequence[Clocks], parts: int) -> Sequence[Clocks]:
+    """The clocks with which a checkpoint's tables are loaded into `parts` parts. With another number of parts than were
+    saved, a new part may mix rows with and without half a push. That push then counts as applied, so that no row gets
+    it twice."""
+    return saved if len(saved) == parts else [tuple(map(max, zip(*saved, strict=True)))] * parts
+
+
 def are_valid(clocks: Iterable[float]) -> bool:
     return all(0 <= clock < CLOCK_MAX and clock == int(clock) for clock in clocks)
 

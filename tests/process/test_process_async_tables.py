@@ -9,8 +9,11 @@ import pytest
 
 import paramserver
 from paramserver import errors
+from paramserver.admin import backup
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.simulation.table_reference import ReferenceTable
+from paramserver.worker.checkpoint import files
+from paramserver.worker.push.row_step import RowStep
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM
 
@@ -71,6 +74,35 @@ def test_every_push_counts_once_through_a_failover_and_an_abandoned_step(cluster
     assert weights.clocks == (steps,) * RANKS
     assert not dense or (weights["w"] == steps).all()
     assert cluster.command("health", "--wait", "60").returncode == 0
+
+
+@pytest.mark.parametrize("dense", [False, True])
+def test_a_checkpoint_keeps_half_a_push_and_the_next_worker_completes_it(cluster, client, dense, tmp_path, monkeypatch):
+    name = f"half {dense}"
+    first, dying = (opened(client, name, paramserver.asp(), rank, dense=dense) for rank in (0, 1))
+    count_up(first, 2)
+    next_frame = RowStep.next_frame
+    with monkeypatch.context() as patch:
+        patch.setattr(RowStep, "next_frame", lambda self: None if self._number else next_frame(self))
+        push(dying)
+
+        def half():
+            rows = first.tables["ids"].lookup(KEYS, consistency=paramserver.LINEARIZABLE)
+            return [rows] if rows[:, 1].any() else None
+
+        [before] = cluster.wait_for(half, "half a push", 100)
+        dying.close()
+    assert not before[:, 1].all()
+    first.save(tmp_path / "half.npz")
+    first.close()
+    client.load(tmp_path / "half.npz")
+    compared = backup._compared(client, files.read(tmp_path / "half.npz"))
+    assert (bool(compared.nodes), compared.differing, compared.trained) == (True, [], False)
+    successor = client.model(name, rank=1)
+    assert (successor.step, client.model(name, rank=0).step) == (0, 2)
+    assert (successor.tables["ids"].lookup(KEYS) == before).all()
+    push(successor).result()
+    assert (successor.tables["ids"].lookup(KEYS) == [2, 1, 0]).all()
 
 
 def test_pushes_in_turn_equal_the_reference_with_one_step_per_push(client):

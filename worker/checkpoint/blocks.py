@@ -38,6 +38,7 @@ class Blocks:
     records: tuple[Record, ...]
     unfinished: Unfinished | None
     tables: tuple[SavedTable, ...]
+    part_clocks: tuple[clocks.Clocks, ...]
 
 
 class BlockReader:
@@ -100,17 +101,19 @@ class BlockReader:
         if updated and not self._weights_only:
             unfinished = Unfinished(runs_of(updated), np.zeros(layout.elements, FLOAT))
             await pinned(step + 1, updated, unfinished.weights)
-        steps = clocks.lowest(ticks.values()) or (step,) * layout.spec.ranks
+        parts = await puller.part_states(Want(pinned=True, pin=self._pin)) if self._pin else {}
+        part_clocks = tuple(clocks.in_scalars(layout.spec, parts[block].scalars) for block in sorted(parts))
+        steps = clocks.lowest((*ticks.values(), *part_clocks)) or (step,) * layout.spec.ranks
         records = await self._values.all(steps) if tracked and not self._weights_only else ()
         if self._pin:
-            step = min(map(sum, ticks.values()))
-        return Blocks(step, weights, tuple(slots), scalars, records, unfinished, tuple(tables))
+            step = min(map(sum, (*ticks.values(), *part_clocks)))
+        return Blocks(step, weights, tuple(slots), scalars, records, unfinished, tuple(tables), part_clocks)
 
     async def _table(self, position: int, step: int, arrived: Callable[[int], None]) -> SavedTable:
         def written(size: int) -> None:
             self.total_bytes += size  # the size of a table is known only at its end
             arrived(size)
 
-        pages = self._pages.pages(position, step, state=not self._weights_only)
+        pages = self._pages.pages(position, step, state=not self._weights_only, pin=self._pin)
         spec = self._layout.spec.tables[position]
         return await spooled(spec, pages, self._directory, written, weights_only=self._weights_only)

@@ -25,6 +25,7 @@ import numpy.typing as npt
 
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of
 from paramserver.wire.checksum import digest
+from paramserver.wire.clocks import Clocks
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
@@ -75,6 +76,8 @@ class Checkpoint:
     records: tuple[Record, ...] = ()
     unfinished: Unfinished | None = None
     tables: tuple[SavedTable, ...] = ()
+    part_clocks: tuple[Clocks, ...] = ()
+    """Of an asynchronous model with tables: the clocks of each part."""
 
     @property
     def nbytes(self) -> int:
@@ -129,6 +132,8 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
         text["unfinished"] = [list(run) for run in unfinished.blocks]
     if checkpoint.tables:
         text |= {"version": 6, "table_updates": [table.updates for table in checkpoint.tables]}
+    if checkpoint.part_clocks:
+        text["part_clocks"] = [list(one) for one in checkpoint.part_clocks]
     for table in checkpoint.tables:
         arrays |= table.named(table.columns)
         digests |= table.named(table.digests)
@@ -176,6 +181,10 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         numbers = [step, *(at for at, _ in rates), *(number for owner in owners for number in owner[1:])]
         updated = tuple((first, count) for first, count in said.get("unfinished", ()))
         numbers += [number for run in updated for number in run]
+        part_clocks = tuple(map(tuple, said.get("part_clocks", ())))
+        numbers += [clock for one in part_clocks for clock in one]
+        if set(map(len, part_clocks)) != ({spec.ranks} if spec.tables and spec.mode.asynchronous else set()):
+            raise ValueError("the clocks of the tables do not fit the model")
         table_updates = list(zip(spec.tables, said.get("table_updates", ()), strict=True))
         sound = all(type(one) is int and 0 <= one < STEP_MAX for one in numbers) and isinstance(digests, dict)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -203,7 +212,8 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
     places = _places(layout, updated)
     expected |= {name: ((place.stop - place.start,), FLOAT) for name, place in places.items()}
     arrays, finite = dict(arrays), spec.non_finite is not NonFinite.ALLOW
-    tables = tuple(verified(table, step, updates, arrays, digests, finite=finite) for table, updates in table_updates)
+    last = max(map(sum, part_clocks), default=step)
+    tables = tuple(verified(table, last, updates, arrays, digests, finite=finite) for table, updates in table_updates)
     _check_arrays(arrays, expected, digests)
     unfinished = None
     if updated:
@@ -231,6 +241,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         records=records,
         unfinished=unfinished,
         tables=tables,
+        part_clocks=part_clocks,
     )
 
 

@@ -151,6 +151,7 @@ class Saver:
             unfinished=blocks.unfinished,
             records=blocks.records,
             tables=blocks.tables,
+            part_clocks=blocks.part_clocks,
             rates=needed_rates(known, blocks.step),
             origin=f"cluster {self._cluster.identity.hex()}, model {model.model}, generation {model.generation}",
         )

@@ -80,6 +80,23 @@ def test_weights_that_a_late_rank_loads_do_not_replace_the_trained_model(servers
         assert optimizer.model.pull(consistency=paramserver.LINEARIZABLE).clocks == (1, 0)
 
 
+def test_an_embedding_table_is_trained_by_ranks_that_do_not_wait(servers):
+    def module():
+        return torch.nn.Sequential(paramserver.torch.Embedding(10, 5, init_scale=0.0), torch.nn.Flatten(0))
+
+    nets, options = [module(), module()], {"name": "table", "servers": servers, "ranks": 2, "mode": paramserver.asp()}
+    with contextlib.ExitStack() as stack:
+        optimizers = [
+            stack.enter_context(DistributedOptimizer(paramserver.sgd(1.0), net, rank=rank, **options))
+            for rank, net in enumerate(nets)
+        ]
+        for rank in (0, 0, 1):
+            optimizers[rank].zero_grad()
+            nets[rank](torch.tensor([rank, 7])).sum().backward()
+            optimizers[rank].step()
+        assert nets[1][0](torch.tensor([0, 1, 7]))[:, 0].tolist() == [-2, -1, -3]
+
+
 def train_as_group(servers):
     net = DistributedDataParallel(network())
     options = {"name": "group", "servers": servers, "rank": 0, "ranks": 2, "mode": paramserver.asp()}
