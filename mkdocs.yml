@@ -83,6 +83,7 @@ nav:
           - benchmarks/recipe.md
           - benchmarks/faults.md
           - benchmarks/recovery.md
+          - benchmarks/modes.md
           - benchmarks/diloco.md
           - benchmarks/push-pull.md
           - benchmarks/commit.md
@@ -103,6 +104,7 @@ nav:
           - guide/learning-rate.md
           - guide/partial-gradients.md
           - guide/precision.md
+          - guide/asynchronous.md
           - guide/diloco.md
           - guide/tables.md
           - guide/tables-pytorch.md

@@ -22,6 +22,7 @@ from benchmarks.diloco import report as diloco
 from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
 from benchmarks.headline import headline
+from benchmarks.modes import report as modes
 from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import report as recipe
 from tests.mutations import catalogue
@@ -51,6 +52,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "push-pull-terms": lambda: push_pull.table(stored("terms")),
     **{f"diloco-{name}": lambda name=name: diloco.block(name, stored("diloco")) for name in diloco.BLOCKS},
     "recipe": lambda: recipe.page(stored("recipe")),
+    "modes-throughput": lambda: modes.throughput(stored("modes")),
+    "modes-accuracy": lambda: modes.accuracy(stored("modes")),
     "overload": lambda: report.overload([stored("overload"), stored("overload_workers")]),
     "client-overhead": lambda: report.client_overhead(stored("client_overhead")),
     "overlap": lambda: report.overlap(stored("overlap")),

@@ -30,7 +30,7 @@ class TableRows(dict[str, Any]):
     def __init__(self, rows: Mapping[str, Any], version: int, age_ms: int = 0) -> None:
         super().__init__(rows)
         self.version = version
-        """The number of steps that all of these rows have had."""
+        """The number of steps that all of these rows have had. In asynchronous training it is a minimum."""
         self.age_ms = age_ms
         """After a lookup with `consistency`, the maximum age of the rows when they were read, in milliseconds."""
 
@@ -58,7 +58,7 @@ class Table:
 
         A key without a row gets its initial value, and the lookup does not create the row. By default, a handle with a
         rank reads the version for its next step, after waiting for a step in flight. A handle without a rank reads the
-        newest version.
+        newest version. In asynchronous training, rows are read as they are now, and `version` is rejected.
 
         Args:
             keys: Integers of any shape, with repeats: a list, or a NumPy, CuPy or PyTorch array.
@@ -200,11 +200,7 @@ class _Lookup:
             self._hashes[position], self._asked[name] = found.hashes, (position, given, found, shape)
 
     async def read(self) -> Found:
-        engine = self._engine
-        engine.check()
-        if self._want is None and engine.rank is not None:
-            return await engine.at_own_step(lambda version: engine.rows.read(self._hashes, Want(version)))
-        return await engine.rows.read(self._hashes, self._want or Want())
+        return await self._engine.read_rows(self._hashes, self._want)
 
     def expanded(self, found: Found) -> TableRows:
         """Keys that were given as `Distinct` get one row per distinct key."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from paramserver.server.rows.arrays import fingerprint_of
 from paramserver.server.rows.state import Counters, digest_of
+from paramserver.wire import clocks
 from paramserver.wire.checksum import block_digest
 from paramserver.wire.layout import Layout
 from paramserver.wire.optimizers.groups import first_scalars
@@ -11,9 +12,10 @@ from paramserver.wire.tables.keys import HASHES_END
 from paramserver.worker.checkpoint.contents import Checkpoint
 
 
-def part_digests(checkpoint: Checkpoint, parts: int) -> dict[int, str]:
-    """By the block number of each part. It reads all rows. Raises CheckpointError."""
-    layout = Layout(checkpoint.spec)
+def part_digests(checkpoint: Checkpoint, parts: int) -> dict[int, tuple[int, str]]:
+    """The version and the digest, by the block number of each part. It reads all rows. Raises CheckpointError."""
+    layout, ticks = Layout(checkpoint.spec), clocks.of_parts(checkpoint.part_clocks, parts)
+    versions = [sum(one) if one else checkpoint.step for one in ticks]
     digests: dict[int, list[bytes]] = {}
     for table in checkpoint.tables:
         rows, fingerprints = [0] * parts, [0] * parts
@@ -24,9 +26,10 @@ def part_digests(checkpoint: Checkpoint, parts: int) -> dict[int, str]:
                 fingerprints[part] += fingerprint_of(share.hashes, share.steps, share.values)
         for part in range(parts):
             counters = Counters(rows=rows[part], admitted=rows[part], updates=table.updates)
-            digest = digest_of(checkpoint.step, fingerprints[part] % HASHES_END, counters)
-            digests.setdefault(layout.blocks + part, []).append(digest)
-    return {
-        block: block_digest(checkpoint.step, stores, first_scalars(layout, block)).hex()
-        for block, stores in digests.items()
-    }
+            digest = digest_of(versions[part], fingerprints[part] % HASHES_END, counters)
+            digests.setdefault(part, []).append(digest)
+    found = {}
+    for part, stores in digests.items():
+        scalars = clocks.ending(first_scalars(layout, layout.blocks + part), ticks[part])
+        found[layout.blocks + part] = versions[part], block_digest(versions[part], stores, scalars).hex()
+    return found

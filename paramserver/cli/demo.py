@@ -31,13 +31,18 @@ a leading server and a worker with kill -9. Then train again without failures, a
 server are bit-identical.
 
 With --rounds, workers join, crash and leave during training. Each takes 50 local steps per round (DiLoCo). The demo
-then replays the recorded rounds and checks that the weights are bit-identical."""
+then replays the recorded rounds and checks that the weights are bit-identical.
+
+With --mode asp or ssp, results depend on timing, so there is no second run. The demo checks that every push was applied
+exactly once and that all servers have the same weights."""
 EPILOG = (
     "Exits with 1 if accuracy is too low, an update is lost or duplicated, weights differ, or the run is "
     "inconclusive.\n"
 )
 FLAGS = (
     Flag("--rounds", "show elastic training in rounds instead: workers join, crash and leave"),
+    flags.MODE,
+    flags.STALENESS,
     Flag("--model", "the network: mlp or cnn", flags.choice("mlp", "cnn"), "mlp", "NAME"),
     Flag("--steps", "number of training steps", flags.integer(5, 1_000_000), 600, "N"),
     Flag("--margin", "minimum number of steps before and after each failure", flags.integer(1, 100_000), 100, "N"),
@@ -60,8 +65,9 @@ HAPPENINGS = {
     "worker_leaves": "worker {} left",
     "server_killed": "server {} (a leader) killed",
 }
-WITHOUT_ROUNDS = ("model", "steps", "margin", "codec", "transport")
+WITHOUT_ROUNDS = ("mode", "staleness", "model", "steps", "margin", "codec", "transport")
 RUNS = {
+    "training": "train on digits asynchronously, and kill a server and a worker",
     "run 1 of 2": "train on digits, and kill a server and a worker",
     "run 2 of 2": "repeat the training without failures",
 }
@@ -100,6 +106,8 @@ def options_of(values: flags.Values, problems: list[str]) -> DemoOptions:
         timeout_s=values["timeout"],
         folder=folder,
         model=values["model"],
+        mode=flags.mode_of(values, problems),
+        staleness=values["staleness"] or 0,
         codec=values["codec"] or "fp32",
         server_flags=server_flags(values),
         worker_flags=(f"--transport={values['transport']}",) if values["transport"] else (),
@@ -181,23 +189,21 @@ def _rounds_json(outcome: RoundsOutcome) -> dict[str, Any]:
 
 def tell(outcome: DemoOutcome, stream: TextIO, *, plain: bool, as_json: bool) -> int:
     """The verdict for people and, if asked for, for programs. Returns the exit code."""
-    verdict = outcome.verdict
+    verdict, once = outcome.verdict, outcome.reference is None
+    compared = "the final weights" if once else "the final weights of both runs"
     rows = [
         ("accuracy", f"{verdict.accuracy:.2%} on held-out digits"),
         ("steps", f"{verdict.steps}, {verdict.steps_per_s:.1f} steps/s"),
         *((_fault_name(fault), f"training stalled for {_ms(fault.stall_ms)}") for fault in verdict.faults),
         ("updates lost", str(verdict.lost)),
         ("updates applied twice", str(verdict.duplicated)),
-        ("bit-identical", f"{'yes' if verdict.bit_identical else 'no'}, the final weights of both runs on all servers"),
+        ("bit-identical", f"{'yes' if verdict.bit_identical else 'no'}, {compared} on all servers"),
     ]
     rows += [("problem", problem) for problem in verdict.problems]
     if not verdict.passed:
         rows.append(("logs and data", str(outcome.folder)))
-    title = (
-        "Nothing was lost: the weights are the same with and without failures."
-        if verdict.passed
-        else "The demo failed."
-    )
+    shown = "every push was applied exactly once" if once else "the weights are the same with and without failures"
+    title = f"Nothing was lost: {shown}." if verdict.passed else "The demo failed."
     box(title, rows, stream, plain=plain, good=verdict.passed)
     if as_json:
         print(json.dumps(verdict.as_json()), flush=True)
@@ -273,7 +279,8 @@ class DemoScreen:
     def ended(self, run: str, result: RunResult) -> None:
         ends = [record.end for record in result.records if record.end is not None]
         digests = ", ".join(sorted({end.digest for end in ends})) or "none"
-        self._shown.event(f"{run}: done, digest of all weights {digests}", strong=True)
+        digests = "" if run == "training" else f", digest of all weights {digests}"  # workers end at different times
+        self._shown.event(f"{run}: done{digests}", strong=True)
 
 
 def _doing(node: int, progress: Progress) -> str:

@@ -27,7 +27,20 @@ JOBS_MAX = 256
 PROGRESS_S = 5.0
 FAILURES_SHOWN = 3
 """Failing seeds that are shrunk and shown in full."""
-KINDS = ("all", "ledger", "churn", "training", "system", "reshaped", "keeping", "elastic", "rounds", "recipe", "locks")
+KINDS = (
+    "all",
+    "ledger",
+    "churn",
+    "training",
+    "system",
+    "reshaped",
+    "keeping",
+    "elastic",
+    "rounds",
+    "recipe",
+    "locks",
+    "counting",
+)
 
 
 def seed_range(text: str) -> range:

@@ -2282,6 +2282,8 @@ class LookupRequest(google.protobuf.message.Message):
     PAGE_FIELD_NUMBER: builtins.int
     LANE_FIELD_NUMBER: builtins.int
     LANE_KEY_FIELD_NUMBER: builtins.int
+    MIN_CLOCKS_FIELD_NUMBER: builtins.int
+    PIN_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2297,9 +2299,14 @@ class LookupRequest(google.protobuf.message.Message):
     """little-endian: a u64 count per table, then each table's u64 hashes in ascending order"""
     lane: builtins.int
     lane_key: builtins.bytes
+    pin: builtins.int
     @property
     def page(self) -> global___PageRequest:
         """in place of keys, with a pinned version: the response is one page of stored rows"""
+
+    @property
+    def min_clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """both as in PullRequest"""
 
     def __init__(
         self,
@@ -2318,9 +2325,11 @@ class LookupRequest(google.protobuf.message.Message):
         page: global___PageRequest | None = ...,
         lane: builtins.int = ...,
         lane_key: builtins.bytes = ...,
+        min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
+        pin: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_version", b"min_version", "model", b"model", "page", b"page", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
 
 global___LookupRequest = LookupRequest
@@ -4720,11 +4729,13 @@ class LoadRows(google.protobuf.message.Message):
     EPOCH_FIELD_NUMBER: builtins.int
     TABLE_FIELD_NUMBER: builtins.int
     PAGE_FIELD_NUMBER: builtins.int
+    CLOCKS_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     epoch: builtins.int
     table: builtins.int
     page: builtins.bytes
+    clocks: builtins.bytes
     def __init__(
         self,
         *,
@@ -4733,8 +4744,9 @@ class LoadRows(google.protobuf.message.Message):
         epoch: builtins.int = ...,
         table: builtins.int = ...,
         page: builtins.bytes = ...,
+        clocks: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["clocks", b"clocks", "epoch", b"epoch", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]) -> None: ...
 
 global___LoadRows = LoadRows
 

@@ -2,6 +2,4 @@
 
 KNOWN_BUGS = range(1, 42)
 """Rows of the list of bugs that other systems shipped."""
-NOT_YET = {
-    39: "comes with asynchronous pushes, which bring sequence numbers per block",
-}
+NOT_YET: dict[int, str] = {}

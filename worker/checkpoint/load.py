@@ -127,7 +127,9 @@ class Loader:
                     loop.call_soon_threadsafe(stored, 16 * len(page.hashes) + page.values.nbytes + page.blocks.nbytes)
 
             rows = {table.spec.name: partial(pages, table) for table in checkpoint.tables}
-            loader = RowLoader(self._network, self._cluster, self._routes, asyncio.to_thread, rows)
+            loader = RowLoader(
+                self._network, self._cluster, self._routes, asyncio.to_thread, rows, checkpoint.part_clocks
+            )
             await loader.load(grant.model, grant.epoch)
         values = RankValues(self._network, self._cluster, self._routes, self._catalogue, grant.model)
         for record in checkpoint.records:

@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
-from paramserver.worker.cluster.catalogue import Description, Shard
 from paramserver.worker.push.group_step import GroupStep
-
-
-def step_for(model: Description, shard: Shard, dense: Callable[..., GroupStep]) -> Callable[..., GroupStep]:
-    """The class that pushes a step to this shard's group. `dense`: the one for a model without tables."""
-    return partial(RowStep, model.shards.index(shard)) if model.parts else dense
 
 
 class RowStep(GroupStep):

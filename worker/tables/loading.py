@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import clocks
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.tables.keys import distinct
 from paramserver.wire.tables.pages import PAGE_BYTES, STEP, Page
@@ -52,7 +53,9 @@ class RowLoader:
         routes: Routes,
         aside: Callable[[Callable[[], Any]], Awaitable[Any]],
         rows: InitialRows,
+        part_clocks: Sequence[clocks.Clocks] = (),
     ) -> None:
+        self._part_clocks = part_clocks
         self._network = network
         self._cluster = cluster
         self._routes = routes
@@ -71,6 +74,7 @@ class RowLoader:
         table, group = model.spec.tables[position], model.shards[part].group
         share = page.within(table, table.part(part, model.parts)).encode()
         load = pb.LoadRows(model=model.model, generation=model.generation, epoch=epoch, table=position, page=share)
+        load.clocks = np.array(clocks.of_parts(self._part_clocks, model.parts)[part], "<u8").tobytes()
         request = pb.LoadRowsRequest(cluster=self._cluster.identity, group=group, load=load)
         try:
             await LeaderCalls(self._network, self._cluster, self._routes, group).call(Method.LOAD_ROWS, request)

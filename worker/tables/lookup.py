@@ -70,6 +70,9 @@ class RowReader(Puller):
         if want.version is not None:
             await self._ask(requests, want)
             return Found(rows, want.version, 0)
+        if self._model().spec.mode.asynchronous:  # the parts share no version
+            await self._ask(requests, want)
+            return Found(rows, min(one.version for one in requests), max(one.age_ms for one in requests))
         least = max(self._seen, want.min_version)
         while True:
             # Parts differ by at most one step, so those that are ahead usually still have the lowest version.
@@ -143,6 +146,7 @@ class RowReader(Puller):
             generation=model.generation,
             placement_epoch=model.placement_epoch,
             block=self._layout.blocks + request.part,
+            min_clocks=want.min_clocks,
             keys=pack_keys(request.hashes),
             linearizable=want.consistency.linearizable,
             bounded_ms=want.consistency.bounded_ms,

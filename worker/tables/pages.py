@@ -42,19 +42,20 @@ class PageReader(Puller):
     """For one model. Its calls have no time limit: the caller cancels them."""
 
     async def pages(
-        self, table: int, version: int, *, since: int | None = None, state: bool = True
+        self, table: int, version: int, *, since: int | None = None, state: bool = True, pin: int = 0
     ) -> AsyncIterator[Page]:
         """The rows of the table at that position, in ascending order of their hashes, with at least one page.
 
         `version` must be pinned. With `since`, only the changes of that step and later ones, including evictions.
-        Without `state`, only weights. Raises Gone if the pin has ended or `since` is too old."""
+        Without `state`, only weights. Raises Gone if the pin has ended or `since` is too old. An asynchronous
+        model is read by the number of its `pin` instead of `version`."""
         model = self._model()
         spec = model.spec.tables[table]
         for part in range(model.parts):
             start = 0 if spec.part(part, model.parts) else None
             while start is not None:
                 wanted = pb.PageRequest(table=table, start=start, since=since, state=state)
-                frame = await self._pinned(part, version, wanted)
+                frame = await self._pinned(part, version, wanted, pin)
                 try:
                     page = Page.decode(spec, frame.payload)
                 except ValueError as error:
@@ -69,16 +70,17 @@ class PageReader(Puller):
         options = {"min_version": 0, "linearizable": True, "keys": keys}
         return [(await self._ask(part, **options)).version for part in range(model.parts)]
 
-    async def _pinned(self, part: int, version: int, wanted: pb.PageRequest) -> BlockFrame:
+    async def _pinned(self, part: int, version: int, wanted: pb.PageRequest, pin: int) -> BlockFrame:
+        which = {"min_version": 0, "pin": pin} if pin else {"version": version}
         for attempt in itertools.count():
             try:
-                frame = await self._ask(part, version=version, page=wanted, lane=LANE)
+                frame = await self._ask(part, page=wanted, lane=LANE, **which)
                 break
             except Gone as gone:
                 if attempt == GONE_RETRIES or "not since" in gone.cause:
                     raise
             await asyncio.sleep(GONE_RETRY_S)
-        if frame.version != version:
+        if frame.version != version and not pin:
             raise ProtocolError(f"a server sent rows of version {frame.version}", f"expected version {version}")
         return frame
 

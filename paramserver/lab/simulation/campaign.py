@@ -22,6 +22,7 @@ from functools import partial
 import paramserver.consensus.simulation.case as ledgers
 import paramserver.consensus.simulation.churn as churn
 import paramserver.consensus.simulation.run as ledger_runs
+import paramserver.lab.simulation.counting as counting
 import paramserver.lab.simulation.locks as locks
 import paramserver.lab.simulation.recipe as recipe
 import paramserver.lab.simulation.system as system
@@ -34,9 +35,9 @@ from paramserver.consensus.simulation.shrink import Shrunk, shrink
 from paramserver.wire.spec import Mode
 
 LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "training", "system", "reshaped", "keeping"
-ELASTIC, ROUNDS, RECIPE = "elastic", "rounds", "recipe"
 LOCKS = "locks"
-KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS)
+ELASTIC, ROUNDS, RECIPE, COUNTING = "elastic", "rounds", "recipe", "counting"
+KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING)
 OF_SIXTEEN = (
     *(LEDGER, CHURN, LEDGER, TRAINING, LEDGER, CHURN, LEDGER, SYSTEM),
     *(LEDGER, CHURN, LEDGER, TRAINING, CHURN, CHURN, KEEPING, RESHAPED),
@@ -60,6 +61,7 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None, protocol: 
         ROUNDS: system.draw_system_case,
         RECIPE: system.draw_system_case,
         LOCKS: system.draw_system_case,
+        COUNTING: training.draw_case,
     }
     case = draw[kind_of(seed, kind)](seed, nodes=nodes)
     return on_paxos(case) if protocol == PAXOS else case
@@ -77,6 +79,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
         ROUNDS: partial(system.run_system_case, mode=Mode.ROUNDS),
         RECIPE: recipe.run_recipe_case,
         LOCKS: locks.run_locks_case,
+        COUNTING: counting.run_counting_case,
     }
     return run[kind_of(case.seed, kind)](case)
 

@@ -139,6 +139,28 @@ class Metrics:
         yield _counter("rank_late_seconds", text, ["model", "rank"], late)
         text = "Steps in which this rank's gradient arrived last."
         yield _counter("rank_last", text, ["model", "rank"], last)
+        yield from self._staleness(names)
+
+    def _staleness(self, names: Mapping[int, str]) -> Iterator[Metric]:
+        from prometheus_client.core import SummaryMetricFamily
+
+        text = "Updates by other ranks between the weights that this rank read and the update that its push made."
+        missed = SummaryMetricFamily("paramserver_rank_staleness", text, labels=["model", "rank"])
+        lags: dict[tuple[str, str], int] = {}
+        for shard in self._shards():
+            create = shard.info.create
+            if not create.spec.mode.asynchronous or create.model not in names or shard.info.index_of(0) is None:
+                continue
+            clocks = shard.published[0].clocks
+            ranks = [rank for rank, clock in enumerate(clocks) if clock or create.spec.mode is Mode.SSP]
+            for rank in ranks[: RANK_SERIES_MAX - len(lags)]:
+                labels = names[create.model], str(rank)
+                if labels not in lags and (pushes := self._steps.staleness.get(create.model, {}).get(rank)):
+                    missed.add_metric(labels, *pushes)
+                lags[labels] = max(clocks) - clocks[rank]
+        yield missed
+        text = "Steps by which this rank is behind the fastest rank of an asynchronous model."
+        yield _gauge("rank_lag_steps", text, lags, ["model", "rank"])
 
     def _disk_space(self, status: pb.NodeStatus) -> Iterator[Metric]:
         space = self._disk.seen

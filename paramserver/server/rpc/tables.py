@@ -59,6 +59,8 @@ class Lookup:
             exact=which == "version",
             linearizable=request.linearizable,
             bounded_ms=request.bounded_ms,
+            min_clocks=tuple(request.min_clocks),
+            pin=request.pin,
         )
         self._wanted = checked(wanted)
         self._keys = request.keys
@@ -107,7 +109,8 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
             check_hashes(table, keys, buckets)
         except ValueError as error:
             return invalid("keys", "ascending hashes of this group's part", str(error))
-    rows = shard.lookup(hashes, head.version)
+    # An asynchronous part may have had any number of pushes since `head`, so that version is only a minimum.
+    rows = shard.lookup(hashes, None if head.clocks else head.version)
     if rows is None:
         now = shard.published[-1].version
         message = f"the rows of version {head.version} are no longer kept, now is {now}"

@@ -140,6 +140,8 @@ class LoadRows:
     epoch: int
     table: int
     page: bytes
+    clocks: bytes = b""
+    """For an asynchronous model that is loaded from a checkpoint: the part's clocks, a little-endian u64 per rank."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

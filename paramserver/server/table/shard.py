@@ -24,11 +24,14 @@ from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.step_state import Steps
 from paramserver.server.table.commands import UpdateRows, decode_rows, encode_rows
+from paramserver.wire import clocks
 from paramserver.wire.checksum import block_digest
 from paramserver.wire.errors import Refusal
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.norms import clip_divisor
+from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.plan import decode_plan, table_rates
+from paramserver.wire.protos import View as RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack
 from paramserver.wire.tables.keys import Hashes
 from paramserver.wire.tables.pages import Page
@@ -57,16 +60,18 @@ class TableShard(Shard):
         self.pinned_views: tuple[View, ...] = ()
         """The stores at the pinned version, or at the one before until they reach it. Snapshots leave them out, so a
         replica that was restored past the pin has none."""
-        self._pieces: dict[int, UpdateRows] = {}
+        self._pieces: dict[int, dict[int, UpdateRows]] = {}
+        """The pieces of each unfinished update, by `_sender`."""
         self._lent: list[View] = []
         self._start_over(0)
 
     # --- initial rows
 
-    def _start_over(self, epoch: int) -> None:
-        tables = zip(self.info.create.spec.tables, self._buckets, strict=True)
-        self.stores = tuple(RowStore(table, buckets, step=self.info.first_version) for table, buckets in tables)
-        self.initialise(self._part, np.empty(0, FLOAT), epoch)
+    def _start_over(self, epoch: int, ticks: clocks.Clocks = ()) -> None:
+        scalars = first_scalars(self.info.layout, self.info.block_at(self._part))
+        self.initialise(self._part, np.empty(0, FLOAT), epoch, clocks.ending(scalars, ticks))
+        tables, step = zip(self.info.create.spec.tables, self._buckets, strict=True), self.published[self._part].version
+        self.stores = tuple(RowStore(table, buckets, step=step) for table, buckets in tables)
 
     def load_rows(self, command: LoadRows) -> None:
         tables = self.info.create.spec.tables
@@ -74,8 +79,12 @@ class TableShard(Shard):
             raise CommandError(f"the model has no table at position {command.table}")
         try:
             page = Page.decode(tables[command.table], joined([command.page]))
+            ticks = tuple(np.frombuffer(command.clocks, "<u8").tolist())
+            expected = 0 if self.info.create.loaded is None else clocks.count(self.info.create.spec)
+            if len(ticks) != expected or not clocks.are_valid(ticks):
+                raise ValueError(f"expected {expected} clocks below {clocks.CLOCK_MAX}")
             if command.epoch != self.private[self._part].initial_epoch:
-                self._start_over(command.epoch)
+                self._start_over(command.epoch, ticks)
             self.stores[command.table].load(page)
         except ValueError as error:
             raise CommandError(f"initial rows of table {tables[command.table].name!r}: {error}") from None
@@ -92,14 +101,32 @@ class TableShard(Shard):
             return super().update(index, command)
         if not isinstance(command, UpdateRows):
             raise CommandError("a gradient of a part without rows")
-        if any(kept.update_id != command.update_id for kept in list(self._pieces.values())[:1]):
-            self._pieces = {}  # the leader or the view changed before all pieces were logged
-        self._pieces[command.piece] = command
-        if len(self._pieces) < command.pieces:
+        sender = self._sender(command.contributors)
+        pieces = self._pieces.pop(sender, {})
+        if any(kept.update_id != command.update_id for kept in list(pieces.values())[:1]):
+            pieces = {}  # the leader or the view changed before all pieces were logged
+        pieces[command.piece] = command
+        if len(pieces) < command.pieces:
+            self._pieces[sender] = pieces
             return self.published[index]
-        pieces, self._pieces = self._pieces, {}
         self.apply_rows(command, joined([pieces[number].rows for number in range(command.pieces)]))
-        return self._next_version(None if command.grouped is None else command.norm)
+        return self._next_version(None if command.grouped is None else command.norm, command.contributors)
+
+    def _sender(self, contributors: int) -> int:
+        """In an asynchronous model, the pieces of several ranks' pushes may alternate in the log."""
+        return contributors if self._asynchronous else 0
+
+    @property
+    def _asynchronous(self) -> bool:
+        return self.info.create.spec.mode.asynchronous
+
+    def _kept_pieces(self) -> list[UpdateRows]:
+        return [piece for pieces in list(self._pieces.values()) for piece in list(pieces.values())]
+
+    def set_view(self, view: RankView) -> None:
+        if self._asynchronous:
+            self._pieces = {}  # they can no longer be completed, and their rank may never push again
+        super().set_view(view)
 
     def apply_rows(self, command: UpdateRows, rows: memoryview) -> None:
         """Advance every store by one step. Raises `CommandError` before any change."""
@@ -118,17 +145,17 @@ class TableShard(Shard):
             else:
                 store.apply([batch], divisor, rate)
 
-    def pass_over(self, index: int, norm: float | None = None) -> Published:
+    def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> Published:
         if index != self._part:
-            return super().pass_over(index, norm)
-        self._pieces = {}
+            return super().pass_over(index, norm, contributors)
+        self._pieces.pop(self._sender(contributors), None)
         for store in self.stores:
             store.skip()
-        return self._next_version(norm)
+        return self._next_version(norm, contributors)
 
-    def _next_version(self, norm: float | None) -> Published:
+    def _next_version(self, norm: float | None, contributors: int) -> Published:
         self._keep_pinned(self.info.steps)  # first, so that a reader that sees the version finds its views
-        return super().pass_over(self._part, norm)
+        return super().pass_over(self._part, norm, contributors)
 
     def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
         if index != self._part:
@@ -149,14 +176,21 @@ class TableShard(Shard):
     def _keep_pinned(self, steps: Steps) -> None:
         """Keep the views that the pin needs (R4 pinned-step), and close all others."""
         step, views = self.stores[0].step, self.pinned_views
+        if self._asynchronous:  # the pin keeps the rows as they are when it arrives (Y4 one-moment)
+            if steps.pin != self.info.steps.pin:
+                self.pinned_views = tuple(store.view(self._spill) for store in self.stores if steps.pin is not None)
+                for view in views:
+                    view.close()
+            return
         wanted = None if steps.pin is None or step < steps.pin.step - 1 else min(step, steps.pin.step)
         if wanted != (views[0].step if views else None):
             self.pinned_views = tuple(store.view(self._spill) for store in self.stores) if wanted == step else ()
             for view in views:
                 view.close()
 
-    def lookup(self, hashes: Sequence[Hashes], version: int) -> Flat | None:
-        """The rows of each table's keys at exactly that version, one table after another. None if it is not kept."""
+    def lookup(self, hashes: Sequence[Hashes], version: int | None) -> Flat | None:
+        """The rows of each table's keys, one table after another: at exactly that version, or else as they are now.
+        Returns None if the version is not kept."""
         tables = self.info.create.spec.tables
         flat = np.empty(sum(len(keys) * table.dim for keys, table in zip(hashes, tables, strict=True)), FLOAT)
         views, start = self.pinned_views, 0
@@ -166,7 +200,7 @@ class TableShard(Shard):
             out = flat[start : start + len(keys) * table.dim].reshape(len(keys), table.dim)
             start += out.size
             try:
-                if views and views[0].step == version < self.stores[position].step - 1:
+                if version is not None and views and views[0].step == version < self.stores[position].step - 1:
                     out[:] = views[position].lookup(keys)
                 else:
                     self.stores[position].lookup(keys, version, out)
@@ -178,7 +212,7 @@ class TableShard(Shard):
 
     def capture_rest(self) -> Iterator[Bytes]:
         views = self._lent = [store.view(self._spill) for store in self.stores]
-        return _dump(views, list(self._pieces.values()))
+        return _dump(views, self._kept_pieces())
 
     def restore_rest(self, take: Callable[[int], bytes]) -> None:
         def count() -> int:
@@ -187,7 +221,8 @@ class TableShard(Shard):
         tables = zip(self.info.create.spec.tables, self._buckets, strict=True)
         self.stores = tuple(snapshots.restore(table, buckets, take) for table, buckets in tables)
         pieces = [decode_rows(take(count())) for _ in range(count())]
-        self._pieces = {piece.piece: piece for piece in pieces}
+        for piece in pieces:
+            self._pieces.setdefault(self._sender(piece.contributors), {})[piece.piece] = piece
         self._keep_pinned(self.info.steps)
 
     def end_lending(self) -> None:
@@ -205,7 +240,7 @@ class TableShard(Shard):
 
     def size_bytes(self) -> int:
         rows = sum(store.memory_bytes for store in self.stores)
-        return super().size_bytes() + rows + sum(len(piece.rows) for piece in list(self._pieces.values()))
+        return super().size_bytes() + rows + sum(len(piece.rows) for piece in self._kept_pieces())
 
 
 def _corrupt(stores: Sequence[RowStore], spill: Path | None) -> str:
