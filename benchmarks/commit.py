@@ -32,6 +32,7 @@ from benchmarks.commits.report import KIB, MIB, Result, Row
 from benchmarks.common import machine, results
 from benchmarks.peers import etcd as peer_etcd
 from benchmarks.peers.environment import Unavailable, interpreter, version
+from paramserver.cli.protocol import PROTOCOLS
 from paramserver.lab.usage import cpu_s
 
 Loads: TypeAlias = Sequence[tuple[int, int]]
@@ -58,7 +59,7 @@ QUICK = {
 def ours(folder: Path, options: argparse.Namespace) -> Result:
     """Many commands in a message, then a call each."""
     rows = []
-    with Servers(folder) as servers:
+    with Servers(folder, protocol=options.protocol) as servers:
         for mode, loads in (("stream", STREAM_LOADS), ("unary", UNARY_LOADS)):
             for size, inflight in wanted(loads, options):
                 found = measured(servers, mode, size, inflight, options.seconds)
@@ -118,16 +119,16 @@ def pysyncobj(folder: Path, options: argparse.Namespace) -> Result:
 
 
 def kills(folder: Path, options: argparse.Namespace) -> Result:
-    return {"kills": said("kills", changes.kills(folder, options.kills))}
+    return {"kills": said("kills", changes.kills(folder, options.kills, options.protocol))}
 
 
 def transfers(folder: Path, options: argparse.Namespace) -> Result:
-    return {"transfers": said("transfers", changes.transfers(folder, options.transfers))}
+    return {"transfers": said("transfers", changes.transfers(folder, options.transfers, options.protocol))}
 
 
 def idle(folder: Path, options: argparse.Namespace) -> Result:
     """What many groups cost that do nothing."""
-    with Servers(folder, groups=options.groups) as servers:
+    with Servers(folder, groups=options.groups, protocol=options.protocol) as servers:
         servers.await_leaders(options.groups)
         settled_s = servers.await_asleep(QUIET_S)
         began_s, spent = time.monotonic(), cpu(servers)
@@ -178,6 +179,7 @@ def run(options: argparse.Namespace) -> Result:
         "machine": machine.machine(),
         "versions": machine.versions(),
         "nodes": 3,
+        "protocol": options.protocol,
         "quick": options.quick,
         "seconds_a_row": options.seconds,
         "rows": [],
@@ -224,6 +226,7 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--transfers", default=50, type=int)
     parser.add_argument("--groups", default=GROUPS, type=int, help="idle ones")
     parser.add_argument("--idle-s", default=IDLE_S, type=float, help="measured while they do nothing")
+    parser.add_argument("--protocol", default="raft", choices=PROTOCOLS, help="benchmarks.protocols compares both")
     parser.add_argument("--quick", action="store_true", help="a short slice of everything: " + str(QUICK))
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args(arguments)

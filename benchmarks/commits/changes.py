@@ -60,10 +60,10 @@ class Watched:
         raise SystemExit(f"no {count} commits within {WAIT_S:g} s")
 
 
-def kills(folder: Path, count: int) -> dict[str, Any]:
+def kills(folder: Path, count: int, protocol: str = "raft") -> dict[str, Any]:
     """From the kill -9 of the leader to the first commit that another node answers."""
     gaps_ms: list[float] = []
-    with Servers(folder) as servers, Watched(folder, servers) as watched:
+    with Servers(folder, protocol=protocol) as servers, Watched(folder, servers) as watched:
         for _ in range(count):
             leader = watched.await_commits(time.monotonic(), COMMITS_BETWEEN)[-1][1]
             killed_s = servers.nodes[leader].kill()
@@ -75,11 +75,11 @@ def kills(folder: Path, count: int) -> dict[str, Any]:
     return summary(gaps_ms)
 
 
-def transfers(folder: Path, count: int) -> dict[str, Any]:
+def transfers(folder: Path, count: int, protocol: str = "raft") -> dict[str, Any]:
     """The longest time between two commits in a row around a planned transfer."""
     gaps_ms: list[float] = []
     problems: list[str] = []
-    with Servers(folder) as servers, Watched(folder, servers) as watched:
+    with Servers(folder, protocol=protocol) as servers, Watched(folder, servers) as watched:
         for turn in range(count):
             now_s = time.monotonic()
             before = watched.await_commits(now_s, COMMITS_BETWEEN)

@@ -98,6 +98,12 @@ def test_a_ballot_is_promised_to_one_proposer_even_if_two_share_it() -> None:
     assert [promise.granted for promise in of(Promise, relay(prepares, acceptor))] == [True, False]
 
 
+def test_a_proposer_prepares_only_a_durable_ballot() -> None:
+    proposer = replica(1, 1)
+    assert proposer.step(*relay(proposer.tick(300), replica(2, 1))) + proposer.tick(200) == []
+    assert len(of(Prepare, proposer.persist())) == 2
+
+
 def test_a_restarted_proposer_uses_a_new_ballot() -> None:
     proposer = replica(1, 1)
     assert only(Promise, prepare(proposer, replica(2, 1))).term == 1001

@@ -136,6 +136,7 @@ class Chaos:
 
 
 @pytest.mark.parametrize(("seed", "size"), [(seed, 3 + 2 * (seed % 2)) for seed in range(16)])
+@pytest.mark.usefixtures("protocol")
 def test_random_faults_break_no_promise(seed: int, size: int) -> None:
     chaos = Chaos(seed, size)
     for _ in range(2500):

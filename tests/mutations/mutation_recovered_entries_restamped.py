@@ -1,0 +1,21 @@
+from dataclasses import replace
+
+import pytest
+
+from paramserver.consensus.core.interface import Suffix
+from paramserver.consensus.core.paxos.recovery import Recovery
+
+NAME = "recovered_entries_restamped"
+HAZARD = "48: Paxos: recovered entries get the new ballot, and are chosen by counting"
+CAUGHT_BY = [
+    "tests/unit/core/test_core_paxos.py::test_recovered_entries_keep_their_ballots_and_are_chosen_only_with_the_no_op"
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    handle_suffix = Recovery.handle_suffix
+
+    def restamp(self: Recovery, suffix: Suffix) -> None:
+        handle_suffix(self, replace(suffix, entries=tuple(replace(one, term=suffix.term) for one in suffix.entries)))
+
+    monkeypatch.setattr(Recovery, "handle_suffix", restamp)
