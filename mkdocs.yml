@@ -87,6 +87,7 @@ nav:
           - benchmarks/diloco.md
           - benchmarks/push-pull.md
           - benchmarks/commit.md
+          - benchmarks/protocols.md
   - Guides:
       - Frameworks:
           - guide/pytorch.md

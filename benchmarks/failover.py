@@ -23,8 +23,9 @@ if __package__ in (None, ""):  # run as a file
 
 from benchmarks.common import machine, results
 from paramserver.admin import status
+from paramserver.cli.protocol import PROTOCOLS
 from paramserver.lab import records
-from paramserver.lab.cluster import Cluster, WorkerOptions
+from paramserver.lab.cluster import Cluster, ServerOptions, WorkerOptions
 from paramserver.lab.errors import LabError
 from paramserver.lab.final import find_model
 
@@ -39,9 +40,12 @@ def main() -> None:
     parser.add_argument("--kills", default=10, type=int)
     parser.add_argument("--workers", default=2, type=int)
     parser.add_argument("--links", action="store_true", help="through the laboratory's links, all of them clear")
+    parser.add_argument("--protocol", default="raft", choices=PROTOCOLS)
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args()
-    kills, median_step_ms, steps_per_s = measure(options.kills, options.workers, links=options.links)
+    kills, median_step_ms, steps_per_s = measure(
+        options.kills, options.workers, links=options.links, protocol=options.protocol
+    )
     stalls = [kill["stall_ms"] for kill in kills]
     results.write(
         {
@@ -52,6 +56,7 @@ def main() -> None:
             "workers": options.workers,
             "replicas": 3,
             "durability": "fsync",
+            "protocol": options.protocol,
             "links": options.links,
             "median_stall_ms": round(statistics.median(stalls), 1),
             "worst_stall_ms": max(stalls),
@@ -64,9 +69,11 @@ def main() -> None:
     )
 
 
-def measure(kills: int, workers: int, *, links: bool = False) -> tuple[list[dict[str, Any]], float, float]:
+def measure(
+    kills: int, workers: int, *, links: bool = False, protocol: str = "raft"
+) -> tuple[list[dict[str, Any]], float, float]:
     faults: list[tuple[int, int, float, float, float]] = []
-    with Cluster(links=links) as cluster:
+    with Cluster(links=links, options=ServerOptions(flags=("--protocol", protocol))) as cluster:
         cluster.start_workers(
             WorkerOptions(rank=rank, ranks=workers, steps=1_000_000, model_name=MODEL, device="numpy")
             for rank in range(workers)

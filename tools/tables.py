@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, kernels, recovery, report
+from benchmarks import export, gallery, kernels, protocols, recovery, report
 from benchmarks.commits import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
@@ -40,6 +40,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "recovery": lambda: recovery.table(stored("recovery")),
     "commit": lambda: commits.table(stored("commit")),
+    "protocols": lambda: protocols.table(stored("protocols")),
     "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),
     "push-pull-optimizer": lambda: push_pull.table(stored("push_pull-optimizer")),
     "kernels": lambda: kernels.table(stored("kernels")),
