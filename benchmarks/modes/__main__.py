@@ -7,15 +7,20 @@ import json
 import os
 import sys
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before NumPy is imported
 
 from benchmarks.common import machine, results
-from benchmarks.modes import dense
+from benchmarks.modes import dense, tables
 from benchmarks.modes.workers import team
+from benchmarks.peers.environment import Unavailable
 
-ROWS = {"straggler": dense.straggler, "jitter": dense.jitter, "cost": dense.cost, "accuracy": dense.accuracy}
+DENSE = {"straggler": dense.straggler, "jitter": dense.jitter, "cost": dense.cost, "accuracy": dense.accuracy}
+ROWS = (*DENSE, "tables")
 STORED = Path(__file__).resolve().parents[1] / "results" / "modes.json"
 
 
@@ -28,14 +33,24 @@ def main() -> int:
     out = arguments.out or (None if arguments.quick else STORED)
     context = {"command": machine.command("modes"), "machine": machine.machine(), "versions": machine.versions()}
     rows = {}
-    with team() as workers:
-        for name in arguments.only:
-            print(f"running {name}", file=sys.stderr, flush=True)
-            start = time.monotonic()
-            rows[name] = ROWS[name](workers, arguments.quick) | context | {"wall_s": round(time.monotonic() - start)}
-            if out:  # after every row, so that a later failure loses nothing
-                stored = (json.loads(out.read_text())["rows"] if out.exists() else {}) | {name: rows[name]}
-                results.save({"rows": {one: stored[one] for one in ROWS if one in stored}}, str(out))
+
+    def run(name: str, measure: Callable[[bool], dict[str, Any]]) -> None:
+        print(f"running {name}", file=sys.stderr, flush=True)
+        start = time.monotonic()
+        rows[name] = measure(arguments.quick) | context | {"wall_s": round(time.monotonic() - start)}
+        if out:  # after every row, so that a later failure loses nothing
+            stored = (json.loads(out.read_text())["rows"] if out.exists() else {}) | {name: rows[name]}
+            results.save({"rows": {one: stored[one] for one in ROWS if one in stored}}, str(out))
+
+    if names := [name for name in DENSE if name in arguments.only]:
+        with team() as workers:
+            for name in names:
+                run(name, partial(DENSE[name], workers))
+    if "tables" in arguments.only:
+        try:
+            run("tables", tables.throughput)
+        except Unavailable as error:
+            raise SystemExit(f"the row `tables` needs PyTorch; run `make test-torch`, and {error}") from None
     results.write({"rows": rows}, None)
     return 0
 

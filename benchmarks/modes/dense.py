@@ -11,7 +11,7 @@ COMPUTE_MS = 40.0
 
 
 def _throughput(team: Team, job: Job, quick: bool) -> dict[str, Any]:
-    seconds, runs = (0.5, 1) if quick else (4.0, 3)
+    seconds, runs = (0.5, 1) if quick else (3.0, 3)
     samples: dict[str, list[float]] = {mode: [] for mode in MODES}
     for seed in range(runs):
         for mode, found in samples.items():

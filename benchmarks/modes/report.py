@@ -35,3 +35,14 @@ def accuracy(result: dict[str, Any]) -> str:
         for mode, found in row["samples"].items()
     ]
     return sourced(grid(("Mode", "Seeds", "Mean accuracy", "Worst", "Points from BSP"), lines), row)
+
+
+def tables(result: dict[str, Any]) -> str:
+    if (row := result["rows"].get("tables")) is None:
+        return "Not measured."
+    *_, peer = row["samples"].values()
+    lines = []
+    for system, found in row["samples"].items():
+        ratio = median(one / other for one, other in zip(found, peer, strict=True))
+        lines.append((system, len(found), f"{median(found):.2f}", f"{min(found):.2f}", f"{ratio:.2f}"))
+    return sourced(grid(("System", "Turns", "Median million rows/s", "Worst", "Ratio to torch RPC"), lines), row)

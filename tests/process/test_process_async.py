@@ -279,7 +279,10 @@ def test_the_modes_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_pa
             assert cluster.command("health", "--wait", "60").returncode == 0
             count_up(counter(client, "new", paramserver.asp(), 0), 2)
             client.save("new", tmp_path / "new.npz")
-        for call, words in (("model('new')", "mode: expected one of"), ("load(sys.argv[2])", "upgrade paramserver")):
+        for call, words in (
+            ("model('new')", "mode: expected one of"),
+            ("load(sys.argv[2])", "use a newer paramserver"),
+        ):
             script = f"import paramserver, sys; paramserver.connect(sys.argv[1]).{call}"
             command = [sys.executable, "-c", script, cluster.endpoints, str(tmp_path / "new.npz")]
             old = cluster.start_child(f"old client {call[:4]}", command, older)

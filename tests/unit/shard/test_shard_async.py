@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+import paramserver
 from paramserver.server.shard.commands import PinShard, SetView
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Duplicate, RejectReason, Updated
 from paramserver.server.shard.spectator import Spectator
+from paramserver.server.table.open_sum import RowSum
+from paramserver.wire.checksum import crc32c
 from paramserver.wire.errors import Reason
+from paramserver.wire.frames import PushFrame
 from paramserver.wire.optimizers import adam
 from paramserver.wire.spec import Mode
+from paramserver.wire.table_frames import pack
+from paramserver.wire.tables.batches import summed
+from paramserver.wire.tables.keys import distinct
 from paramserver.worker.checkpoint import files
 from tests.unit.shard import kit
 
@@ -74,6 +82,29 @@ def test_a_stored_checkpoint_of_version_5():
     found = files.read(COMPAT / "checkpoint-5.npz")
     assert (found.spec, found.step) == (SPEC, 2)
     assert found.scalars[:, -2:].tolist() == [[2, 1], [2, 0]]
+
+
+def test_the_pieces_of_two_ranks_rows_may_alternate_in_the_log_and_in_a_snapshot():
+    table = replace(paramserver.table(4, paramserver.sgd(1.0), max_rows=2000, buckets=1, init_scale=0.0), name="ids")
+    spec = replace(kit.model_spec(blocks=1, mode=Mode.ASP), tables=(table,))
+    create, *opening = kit.opening_commands(spec)
+    machine, keys = kit.machine_with([replace(create, parts=1), *opening]), distinct(np.arange(400))
+
+    def pieces(rank):
+        info = machine.shards[kit.MODEL].info
+        alone = replace(info, view=kit.view_of(spec, epochs=(1 - rank, rank)))
+        rows = b"".join(pack([summed(table, keys, np.full((400, 4), -(10.0**rank), np.float32))]))
+        first = RowSum(alone, 1, 0).take(rank, PushFrame(block=1, payload=rows, crc=crc32c(rows))).complete()
+        return [one.payload for one in (first, *first.more)]
+
+    log = [piece for pair in zip(pieces(0), pieces(1), strict=True) for piece in pair]
+    assert len(log) >= 4
+    for piece in [*log, *log]:
+        machine.apply(kit.as_entry(piece))
+        machine.restore(iter([memoryview(b"".join(map(bytes, machine.snapshot())))]))
+    shard = machine.shards[kit.MODEL]
+    assert shard.published[1].clocks == (1, 1)
+    assert set(shard.lookup([keys.hashes], None).tolist()) == {11}
 
 
 def test_a_rank_at_its_window_does_not_hold_back_another():
