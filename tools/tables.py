@@ -54,6 +54,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     **{f"diloco-{name}": lambda name=name: diloco.block(name, stored("diloco")) for name in diloco.BLOCKS},
     "recipe": lambda: recipe.page(stored("recipe")),
     "modes-throughput": lambda: modes.throughput(stored("modes")),
+    "modes-tables": lambda: modes.tables(stored("modes")),
     "modes-accuracy": lambda: modes.accuracy(stored("modes")),
     "overload": lambda: report.overload([stored("overload"), stored("overload_workers")]),
     "client-overhead": lambda: report.client_overhead(stored("client_overhead")),

@@ -17,6 +17,8 @@ _FILL_ROWS = 1 << 18
 class Ours:
     """With `rows`, the table starts with a row for each of that many ids."""
 
+    name, mode = MODEL, paramserver.bsp()
+
     def __init__(self, rank: int, workers: int, servers: str, optimizer: str = "adagrad", rows: int = 0) -> None:
         def filling() -> Iterator[tuple[np.ndarray, np.ndarray]]:
             values = workload.initial(np.arange(_FILL_ROWS))
@@ -25,7 +27,8 @@ class Ours:
 
         self.client = paramserver.connect(servers, timeout=TIMEOUT_S)
         self._model = self.client.model(
-            MODEL,
+            self.name,
+            mode=self.mode,
             tables={workload.TABLE: workload.table(optimizer, rows or workload.IDS)},
             initial_rows={workload.TABLE: filling} if rows else None,
             ranks=workers,
@@ -36,3 +39,7 @@ class Ours:
         rows = self._model.tables[workload.TABLE].lookup(ids)
         self._model.push_pull({}, rows={workload.TABLE: (ids, gradient)}).result()
         return rows
+
+
+class Asynchronous(Ours):
+    name, mode = f"{MODEL} asp", paramserver.asp()

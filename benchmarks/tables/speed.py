@@ -28,6 +28,8 @@ CLASSES = {
     "rpc_by_hand": "torch_rpc:ByHand",
     "redis": "redis_rows:Redis",
 }
+ASP = "ours_asp"
+"""A further system, for `benchmarks.modes`."""
 WARM_STEPS = 10
 _IDLE_S = 0.1
 
@@ -91,12 +93,13 @@ def measure(names: Sequence[str], workers: int, turns: int, steps: int) -> dict[
 
 
 def _started(name: str, workers: int, cluster: Cluster, stack: contextlib.ExitStack) -> _System:
-    python = sys.executable if name == OURS else interpreter("hiredis" if name == "redis" else "torch")
+    ours, kind = name in (OURS, ASP), "ours:Asynchronous" if name == ASP else CLASSES[name]
+    python = sys.executable if ours else interpreter("hiredis" if name == "redis" else "torch")
 
     def process(rank: int, address: str) -> Process:
-        return stack.enter_context(contextlib.closing(Process(python, CLASSES[name], rank, workers, address)))
+        return stack.enter_context(contextlib.closing(Process(python, kind, rank, workers, address)))
 
-    if name == OURS:
+    if ours:
         address, servers = cluster.endpoints, [server.pid for server in cluster.servers.values()]
     elif name == "redis":
         ports = stack.enter_context(contextlib.closing(ReservedPorts(1)))
@@ -105,4 +108,4 @@ def _started(name: str, workers: int, cluster: Cluster, stack: contextlib.ExitSt
     else:
         address = str(cluster.folder / f"{name}.meeting")
         servers = [process(SERVER, address).pid]
-    return _System([process(rank, address) for rank in range(workers)], servers, name != OURS)
+    return _System([process(rank, address) for rank in range(workers)], servers, not ours)
