@@ -7,10 +7,11 @@ back, which would release a second differentially private result for the same ro
 from __future__ import annotations
 
 import contextlib
+import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from logging import INFO
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord
@@ -48,6 +49,8 @@ class Durable(Strategy):
         strategy: Any strategy of `flwr.serverapp.strategy`, or your own subclass, including any wrappers.
         name: The run's name in the cluster. Starting with the same name resumes the run.
         servers: The servers' addresses, or a connected client. None reads `PARAMSERVER_SERVERS`.
+        seed: Makes the sampling of clients a function of this number, the round and the connected nodes. Calling
+            `random.seed` is not enough, because Flower's heartbeat thread draws from the same generator.
         ignore: Names of attributes that hold no training state and cannot be stored, such as a log writer.
         wait: Seconds to wait for the lease of a previous ServerApp to expire.
 
@@ -61,6 +64,7 @@ class Durable(Strategy):
         name: str,
         *,
         servers: str | Sequence[str] | Client | None = None,
+        seed: int | None = None,
         ignore: Collection[str] = (),
         wait: float = 30.0,
     ) -> None:
@@ -79,6 +83,7 @@ class Durable(Strategy):
         self.strategy = strategy
         self.name = name
         self._servers = servers
+        self._seed = seed
         self._ignore = {ignore} if isinstance(ignore, str) else set(ignore)
         self._wait_s = wait
 
@@ -127,19 +132,26 @@ class Durable(Strategy):
             for number in range(first, num_rounds + 1):
                 if number > first:
                     log(INFO, "[ROUND %s/%s]", number, num_rounds)
-                    messages = strategy.configure_train(number, result.arrays, train, grid)
+                    messages = strategy.configure_train(
+                        number, result.arrays, train, self._sampling(grid, f"train {number}")
+                    )
                     arrays, metrics = strategy.aggregate_train(number, _exchange(grid, messages, timeout))
                     result.arrays = result.arrays if arrays is None else arrays
                     _record(result.train_metrics_clientapp, number, metrics, "Training")
                     store(number)
                 if number:
-                    messages = strategy.configure_evaluate(number, result.arrays, evaluate, grid)
+                    messages = strategy.configure_evaluate(
+                        number, result.arrays, evaluate, self._sampling(grid, f"evaluate {number}")
+                    )
                     metrics = strategy.aggregate_evaluate(number, _exchange(grid, messages, timeout))
                     _record(result.evaluate_metrics_clientapp, number, metrics, "Federated evaluation")
                 if evaluate_fn is not None:
                     metrics = evaluate_fn(number, result.arrays)
                     _record(result.evaluate_metrics_serverapp, number, metrics, "Global evaluation")
         return result
+
+    def _sampling(self, grid: Grid, phase: str) -> Grid:
+        return grid if self._seed is None else cast(Grid, _SeededGrid(grid, f"{self._seed} {phase}"))
 
     def _connected(self) -> contextlib.AbstractContextManager[Client]:
         return contextlib.nullcontext(self._servers) if isinstance(self._servers, Client) else connect(self._servers)
@@ -189,6 +201,22 @@ class Durable(Strategy):
         )
 
     configure_train = aggregate_train = configure_evaluate = aggregate_evaluate = summary = _wrapped
+
+
+class _SeededGrid:
+    """Seeds Python's generator at the last moment: strategies sample right after they have listed the nodes."""
+
+    def __init__(self, grid: Grid, seed: str) -> None:
+        self._grid = grid
+        self._seed = seed
+
+    def get_node_ids(self) -> list[int]:
+        nodes = sorted(self._grid.get_node_ids())
+        random.seed(self._seed)
+        return nodes
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._grid, name)
 
 
 def _exchange(grid: Grid, messages: Iterable[Message], timeout: float) -> list[Message]:

@@ -117,6 +117,18 @@ def test_a_resumed_run_equals_flowers_own_without_faults(client, kind):
         assert crash_at + grid.exchanges <= 2 * ROUNDS + 2
 
 
+def test_a_seed_fixes_the_sampling_although_flower_draws_from_the_same_generator(client):
+    class Jittery(Grid):
+        def get_node_ids(self):
+            return random.sample(range(1, 11), 10)
+
+    def weights(seed, other_draws):
+        durable = Durable(flwr.FedAvg(**SAMPLED), f"seeded-{seed}-{other_draws}", servers=client, seed=seed)
+        return start(durable, Jittery(), other_draws)[0]
+
+    assert weights(1, 0) == weights(1, 1) != weights(2, 0)
+
+
 def test_a_run_of_format_1_resumes(client):
     with paramserver.Publisher(client, "stored") as publisher:
         publisher.publish(paramserver.load_weights(FIXTURE), version=2)

@@ -2,7 +2,6 @@
 
 import json
 import os
-import random
 import threading
 
 import numpy as np
@@ -55,10 +54,11 @@ def main(grid, context):
         return MetricRecord({"clients": len(contents)})
 
     rounds = []
-    random.seed(config["seed"])
     options = {"fraction_train": 0.67, "fraction_evaluate": 0.0, "min_available_nodes": 3}
     durable = Durable(
-        getattr(strategy, config["strategy"])(train_metrics_aggr_fn=aggregated, **options), config["name"]
+        getattr(strategy, config["strategy"])(train_metrics_aggr_fn=aggregated, **options),
+        config["name"],
+        seed=config["seed"],
     )
     result = durable.start(grid, initial(), config["rounds"], train_config=ConfigRecord({"lr": 0.05}))
     report(final=[array.tobytes().hex() for array in result.arrays.to_numpy_ndarrays()])
