@@ -62,8 +62,10 @@ def relay(messages: Any, *hosts: Host) -> list[AnyMessage]:
 
 
 def exchange(messages: list[AnyMessage], *hosts: Host) -> None:
-    while messages:
-        messages = relay(messages, *hosts)
+    for _ in range(100):
+        if not (messages := relay(messages, *hosts)):
+            return
+    raise AssertionError(f"the exchange does not end: {messages}")
 
 
 def test_proposers_of_one_round_have_different_ballots_and_the_higher_one_wins() -> None:
