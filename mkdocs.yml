@@ -109,6 +109,7 @@ nav:
           - guide/diloco.md
           - guide/tables.md
           - guide/tables-pytorch.md
+          - guide/tables-serving.md
           - guide/locks.md
           - guide/federated.md
           - models.md

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from paramserver.worker.publish.export import load_weights
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
+    from paramserver.worker.publish.table_readers import TableCopy, TableReader
     from paramserver.worker.push.handover import Handover
     from paramserver.worker.replaying import replay
     from paramserver.worker.spec import Spec, asp, bsp, rounds, ssp
@@ -48,6 +49,8 @@ _HOMES = {
     "Spec": "paramserver.worker.spec",
     "Subscriber": "paramserver.worker.publish.subscriber",
     "Table": "paramserver.worker.model_tables",
+    "TableCopy": "paramserver.worker.publish.table_readers",
+    "TableReader": "paramserver.worker.publish.table_readers",
     "TableRows": "paramserver.worker.model_tables",
     "Tables": "paramserver.worker.model_tables",
     "Tensors": "paramserver.worker.tensors",
@@ -77,6 +80,8 @@ __all__ = [
     "Spec",
     "Subscriber",
     "Table",
+    "TableCopy",
+    "TableReader",
     "TableRows",
     "Tables",
     "Tensors",

@@ -22,6 +22,7 @@ from paramserver.wire import channels, tls, tls_problems
 from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.wire.identity import ClusterIdentity, check
 from paramserver.wire.one_cluster import addresses_of, identity_of, one_cluster
+from paramserver.wire.tables.usage import TableUsage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -114,6 +115,7 @@ class GroupSnapshot:
     load: LoadSnapshot = LoadSnapshot()
     serving: bool = False
     """It leads, and has applied what earlier leaders committed."""
+    tables: tuple[TableUsage, ...] = ()
 
     @property
     def leads(self) -> bool:
@@ -410,6 +412,7 @@ def _group(message: paramserver_pb2.GroupState) -> GroupSnapshot:
         block_count=message.block_count,
         weight_bytes=message.weight_bytes,
         serving=message.serving,
+        tables=tuple(map(TableUsage.of, message.tables)),
         load=LoadSnapshot(**{field.name: getattr(message.load, field.name) for field in fields(LoadSnapshot)}),
     )
 

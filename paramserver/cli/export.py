@@ -56,6 +56,12 @@ def _export(values: flags.Values) -> int:
         model = client.fragments(name)[0]  # a subscriber would wait for a name that does not exist
         if not (model.published if model.spec.mode is Mode.PUBLISHED else model.open):
             raise CommandError(f"{escape(name)} has no weights yet", "nothing was written", code=codes.REFUSED)
+        if model.spec.tables:
+            raise CommandError(
+                f"{escape(name)} has embedding tables, which a compressed export cannot contain",
+                "export it with `paramserver model save --weights-only`",
+                code=codes.REFUSED,
+            )
         weights = Subscriber(client, name).pull(version=values["version"], timeout=values["timeout"])
         tensors = export(weights, path, how)
     original, size = len(weights.safetensors), path.stat().st_size

@@ -8,17 +8,18 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
-from paramserver.cli import codes, flags
+from paramserver.cli import codes, flags, table_usage
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
+    from paramserver.wire.tables.usage import TableUsage
     from paramserver.worker.client import Client
     from paramserver.worker.cluster.catalogue import Description, ModelSummary, Round
 
@@ -131,19 +132,27 @@ def _list(values: flags.Values) -> int:
 def _show(values: flags.Values) -> int:
     with connected(values) as client:
         fragments = client.fragments(values["MODEL"])
+    used = _table_usage(values, fragments[0])
     if not values["json"]:
-        print("\n\n".join(map(_described, fragments)))
+        print("\n\n".join(map(_described, fragments)), *table_usage.lines(used), sep="\n")
     elif len(fragments) == 1:
-        print(json.dumps(_as_json(fragments[0])))
+        print(json.dumps(_as_json(fragments[0], used)))
     else:
         print(json.dumps({"name": values["MODEL"], "fragments": list(map(_as_json, fragments))}))
     return codes.OK
 
 
-def _as_json(model: Description) -> dict[str, object]:
+def _table_usage(values: flags.Values, model: Description) -> list[TableUsage]:
+    from paramserver.admin import status
+
+    answers = status.ask_cluster(values["servers"]) if model.spec.tables else ()
+    return [one for one in table_usage.usage(answers) if one.model == model.model]
+
+
+def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, object]:
     from paramserver.wire.spec import optimizer_fields
 
-    spec = model.spec
+    spec, usage = model.spec, {one.table: asdict(one) for one in used}
     return {
         "name": spec.name, "model": model.model, "generation": model.generation, "open": model.open,
         "parameters": spec.parameters, "optimizer": str(spec.optimizer),
@@ -157,6 +166,7 @@ def _as_json(model: Description) -> dict[str, object]:
         "shards": [asdict(shard) for shard in model.shards],
         "ranks_held": [one.rank for one in model.ranks if one.held],
         "tensors": [{"name": one.name, "shape": list(one.shape)} for one in spec.tensors],
+        "tables": [{**json.loads(one.to_json()), "usage": usage.get(one.name)} for one in spec.tables],
     }  # fmt: skip
 
 
@@ -186,13 +196,30 @@ def _described(model: Description) -> str:
         *(f"learning rate {rate:g} from step {step}" for step, rate in sorted(dict(model.rates).items())),
         "",
         *listing(
-            ("group", "blocks"), [(str(one.group), f"{one.first}..{one.first + one.count - 1}") for one in model.shards]
+            ("group", "blocks"),
+            [
+                (str(one.group), f"{one.first}..{one.first + one.count - 1}" if one.count else "-")
+                for one in model.shards
+            ],
         ),
         "",
         *listing(("tensor", "shape"), [(escape(one.name), str(one.shape)) for one in spec.tensors[:TENSORS_SHOWN]]),
     ]
     if len(spec.tensors) > TENSORS_SHOWN:
         lines.append(f"and {len(spec.tensors) - TENSORS_SHOWN} more; --json lists all")
+    if spec.tables:
+        head = ("table", "dim", "admit after", "expire after", "optimizer")
+        rows = [
+            (
+                escape(one.name),
+                str(one.dim),
+                str(one.admit_after),
+                str(one.expire_after_steps or "-"),
+                str(one.optimizer),
+            )
+            for one in spec.tables
+        ]
+        lines += ["", *listing(head, rows)]
     return "\n".join(lines)
 
 

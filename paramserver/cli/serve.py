@@ -80,6 +80,15 @@ FLAGS = (
         flags.number(5, 31 * 86_400),
         metavar="SECONDS",
     ),
+    Flag("--cache-rows", "number of rows to cache per embedding table", flags.integer(0, 2**30), 100_000, "N"),
+    Flag(
+        "--refresh-interval",
+        "maximum staleness of a cached row; with --copy-tables, the minimum time between versions",
+        flags.number(0, 86_400),
+        1.0,
+        "SECONDS",
+    ),
+    Flag("--copy-tables", "keep complete embedding tables in memory, at the same step as the dense weights"),
     Flag("--timeout", "seconds to wait for the servers to respond", flags.number(0.1, 86_400), 30.0, "SECONDS"),
 )  # fmt: skip
 
@@ -97,6 +106,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         or any(one.startswith(("--servers", "--weights", "PARAMSERVER_SERVERS")) for one in problems)
     ):
         problems.append("--servers is missing, and PARAMSERVER_SERVERS is not set; or serve an export with --weights")
+    if {"cache_rows", "copy_tables"} <= values.given:
+        problems.append("--cache-rows cannot be used with --copy-tables, which keeps all rows")
     address = values["listen"]
     host = split_address(address)
     if host is None or not (is_loopback(host[0]) or values["allow_remote"]):
@@ -145,7 +156,11 @@ def run(values: flags.Values, problems: list[str]) -> int:
             say_if_missing(client, values["NAME"])
             connect = partial(paramserver.connect, values["servers"], timeout=values["timeout"])
             tls_problem = partial(_tls_problem, values["servers"])
-            follow = partial(Follower, values["NAME"], client=client, connect=connect, tls_problem=tls_problem)
+            tables = {option: values[option] for option in ("cache_rows", "refresh_interval", "copy_tables")}
+            subscribe = partial(paramserver.Subscriber, **tables)
+            follow = partial(
+                Follower, values["NAME"], client=client, connect=connect, tls_problem=tls_problem, subscribe=subscribe
+            )
         try:
             asyncio.run(service.run(follow, ready))
         except CannotUse as error:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from paramserver.cli import codes, flags, load
+from paramserver.cli import codes, flags, load, table_usage
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.groups import marks, stops, unanswered, underway
@@ -77,7 +77,7 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
     """`nodes`: snapshots of those that answered; `unreachable`: the others, with the reason; `leaders`: group -> node;
     `placement`: nodes with their states, members of groups and moves, as group 0's leader sees them (null: nobody
     leads it); `stopped`: groups that lack a majority of voters that may vote; `load`: what groups and nodes hold, lead
-    and do."""
+    and do; `tables`: the rows, memory and counters of each embedding table."""
     from paramserver.admin import status
     from paramserver.admin.stopped_groups import stopped
 
@@ -88,6 +88,7 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
         "leaders": {str(group): node for group, node in status.leaders(answers).items()},
         "stopped": [asdict(one) for one in stopped(answers)],
         "load": load.as_json(answers),
+        "tables": [asdict(one) for one in table_usage.usage(answers)],
     }
 
 
@@ -114,6 +115,7 @@ def lines(
     out += ["", *table(head, sorted(rows, key=lambda row: (int(row[0]), int(row[1]))), width, keys=2)]
     out += load.lines(answers, width)
     out += _models(nodes, width)
+    out += table_usage.lines(table_usage.usage(answers), width)
     if blocks:
         out += _blocks(nodes, width)
     problems = stops(answers)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from paramserver.cli import codes, flags, output
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
-from paramserver.cli.codes import UsageProblems
+from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.flags import Flag
 from paramserver.cli.models import connected, say, say_if_missing, told
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
@@ -140,6 +140,12 @@ def _mirror(values: flags.Values) -> int:
         mirror = Mirror(Path(values["DIR"]), values["keep"], Path(values["beside"]) if values["beside"] else None)
     with connected(values) as client:
         for weights in _versions(client, values):
+            if weights.tables:
+                raise CommandError(
+                    f"{escape(values['NAME'])} has embedding tables, which a mirror cannot contain",
+                    "export it with `paramserver model save --weights-only`, or run `paramserver serve`",
+                    code=codes.REFUSED,
+                )
             say(f"wrote {escape(mirror.put(weights), SENTENCE_MAX)}")
             _say(values, values["NAME"], weights)
     return codes.OK

@@ -33,12 +33,14 @@ class Follower:
         client: Client,
         connect: Callable[[], Client],
         tls_problem: Callable[[], str],
+        subscribe: Callable[[Client, str], Subscriber] = Subscriber,
     ) -> None:
         """`connect` opens another client. `tls_problem` returns why TLS fails with every server, or an empty string."""
         self._name = name
         self._replicas = replicas
         self._client = client
-        self._subscriber = Subscriber(client, name)
+        self._subscribe = subscribe
+        self._subscriber = subscribe(client, name)
         self._connect = connect
         self._tls_problem = tls_problem
         self._fresh_s = time.monotonic()
@@ -146,7 +148,7 @@ class Follower:
                 return
             unused.pop_all()
             log.warning("reconnected to cluster %s; serving the newest version of %r there", client.cluster, self._name)
-            before, self._client, self._subscriber = self._client, client, Subscriber(client, self._name)
+            before, self._client, self._subscriber = self._client, client, self._subscribe(client, self._name)
             before.close()
             self._receiver.join()
             self._receiver = self._new_receiver()

@@ -14,6 +14,8 @@ A class is made once for each version, and then called for each request, for wha
 
         def __call__(self, inputs): ...
 
+Both find a model's embedding tables in `weights.tables`.
+
 Must not know: HTTP, where weights come from.
 """
 
@@ -46,8 +48,15 @@ class MissingTensor(KeyError):
 
 
 class _Arrays(dict[str, npt.NDArray[Any]]):
+    tables: Mapping[str, Any]
+
     def __missing__(self, name: str) -> NoReturn:
         raise MissingTensor(f"the weights have no tensor {name!r}; they have {listed(map(repr, self), ', ')}")
+
+
+class _Tables(dict[str, Any]):
+    def __missing__(self, name: str) -> NoReturn:
+        raise MissingTensor(f"the model has no table {name!r}; it has {listed(map(repr, self), ', ') or 'none'}")
 
 
 class NoPredictor(Exception):
@@ -80,6 +89,7 @@ def from_module(text: str) -> Maker:
 def arrays(weights: Weights) -> Mapping[str, npt.NDArray[Any]]:
     """By name, converted once for all requests, and read-only: all requests of a version share them."""
     found = _Arrays()
+    found.tables = _Tables(weights.tables)
     for name, array in weights.items():
         found[name] = np.asarray(array).view()
         found[name].flags.writeable = False

@@ -25,6 +25,7 @@ from paramserver.serving.predictors import Maker, MissingTensor
 from paramserver.serving.replica import CannotUse, PredictorFailed, Replica, Replicas
 from paramserver.serving.sources import Source
 from paramserver.text import escape
+from paramserver.worker.errors import Closed, DeadlineExceeded, InvalidArgument, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ LAG_S = 2.0
 GRACE_S = 5.0
 """How stale the version may become while the servers reject this process, before /readyz fails."""
 SENTENCE_MAX = 1000
-OF_INPUTS = (ValueError, TypeError, LookupError)
+OF_INPUTS = (ValueError, TypeError, LookupError, InvalidArgument)
 """What a predictor raises for inputs of another shape or type than it expects. All else is a defect of its own."""
 
 
@@ -181,6 +182,8 @@ class Service:
 
 
 def _failure(replica: Replica, error: BaseException) -> Answer:
+    if isinstance(error, Closed | DeadlineExceeded | Unavailable):
+        return said(503, f"cannot read from the servers: {escape(error, SENTENCE_MAX)}", **{"Retry-After": "1"})
     if isinstance(error, OF_INPUTS) and not isinstance(error, MissingTensor):
         kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
         return said(400, escape(f"{kind}{error}", SENTENCE_MAX) or "the predictor rejected the input")

@@ -3682,6 +3682,7 @@ class GroupState(google.protobuf.message.Message):
     BLOCK_COUNT_FIELD_NUMBER: builtins.int
     WEIGHT_BYTES_FIELD_NUMBER: builtins.int
     LOAD_FIELD_NUMBER: builtins.int
+    TABLES_FIELD_NUMBER: builtins.int
     group: builtins.int
     replica: builtins.int
     role: builtins.str
@@ -3725,6 +3726,8 @@ class GroupState(google.protobuf.message.Message):
 
     @property
     def load(self) -> global___GroupLoad: ...
+    @property
+    def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TableState]: ...
     def __init__(
         self,
         *,
@@ -3759,11 +3762,66 @@ class GroupState(google.protobuf.message.Message):
         block_count: builtins.int = ...,
         weight_bytes: builtins.int = ...,
         load: global___GroupLoad | None = ...,
+        tables: collections.abc.Iterable[global___TableState] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["load", b"load"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["applied_index", b"applied_index", "block_count", b"block_count", "blocks", b"blocks", "commit_index", b"commit_index", "configuration", b"configuration", "configuration_index", b"configuration_index", "distrusted", b"distrusted", "first_index", b"first_index", "flushed_index", b"flushed_index", "forgetful", b"forgetful", "group", b"group", "joint", b"joint", "last_index", b"last_index", "last_term", b"last_term", "leader_node", b"leader_node", "leader_replica", b"leader_replica", "load", b"load", "members", b"members", "next_replica", b"next_replica", "problem", b"problem", "quiesced", b"quiesced", "removed", b"removed", "replica", b"replica", "role", b"role", "serving", b"serving", "snapshot_index", b"snapshot_index", "state_bytes", b"state_bytes", "storage_stalled", b"storage_stalled", "term", b"term", "transferee", b"transferee", "weight_bytes", b"weight_bytes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["applied_index", b"applied_index", "block_count", b"block_count", "blocks", b"blocks", "commit_index", b"commit_index", "configuration", b"configuration", "configuration_index", b"configuration_index", "distrusted", b"distrusted", "first_index", b"first_index", "flushed_index", b"flushed_index", "forgetful", b"forgetful", "group", b"group", "joint", b"joint", "last_index", b"last_index", "last_term", b"last_term", "leader_node", b"leader_node", "leader_replica", b"leader_replica", "load", b"load", "members", b"members", "next_replica", b"next_replica", "problem", b"problem", "quiesced", b"quiesced", "removed", b"removed", "replica", b"replica", "role", b"role", "serving", b"serving", "snapshot_index", b"snapshot_index", "state_bytes", b"state_bytes", "storage_stalled", b"storage_stalled", "tables", b"tables", "term", b"term", "transferee", b"transferee", "weight_bytes", b"weight_bytes"]) -> None: ...
 
 global___GroupState = GroupState
+
+@typing.final
+class TableState(google.protobuf.message.Message):
+    """A replica's part of one table. The counters are replicated state, so they survive restarts."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    MODEL_NAME_FIELD_NUMBER: builtins.int
+    TABLE_FIELD_NUMBER: builtins.int
+    MAX_ROWS_FIELD_NUMBER: builtins.int
+    ROWS_FIELD_NUMBER: builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: builtins.int
+    ADMITTED_FIELD_NUMBER: builtins.int
+    EVICTED_FIELD_NUMBER: builtins.int
+    REJECTED_FIELD_NUMBER: builtins.int
+    FILTERED_FIELD_NUMBER: builtins.int
+    FULL_FIELD_NUMBER: builtins.int
+    OTHER_PARTS_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    model_name: builtins.str
+    table: builtins.str
+    max_rows: builtins.int
+    """of the whole table"""
+    rows: builtins.int
+    memory_bytes: builtins.int
+    admitted: builtins.int
+    evicted: builtins.int
+    rejected: builtins.int
+    """gradients dropped because the table was full"""
+    filtered: builtins.int
+    """gradients dropped because the key had not reached admit_after"""
+    full: builtins.bool
+    other_parts: builtins.int
+    """the number of groups that hold the rest of the table"""
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        model_name: builtins.str = ...,
+        table: builtins.str = ...,
+        max_rows: builtins.int = ...,
+        rows: builtins.int = ...,
+        memory_bytes: builtins.int = ...,
+        admitted: builtins.int = ...,
+        evicted: builtins.int = ...,
+        rejected: builtins.int = ...,
+        filtered: builtins.int = ...,
+        full: builtins.bool = ...,
+        other_parts: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["admitted", b"admitted", "evicted", b"evicted", "filtered", b"filtered", "full", b"full", "max_rows", b"max_rows", "memory_bytes", b"memory_bytes", "model", b"model", "model_name", b"model_name", "other_parts", b"other_parts", "rejected", b"rejected", "rows", b"rows", "table", b"table"]) -> None: ...
+
+global___TableState = TableState
 
 @typing.final
 class ModelState(google.protobuf.message.Message):

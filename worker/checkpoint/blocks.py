@@ -8,9 +8,11 @@ Tables do keep all of their previous step, so they are read at the last complete
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -19,12 +21,19 @@ from paramserver.wire import clocks
 from paramserver.wire.block_runs import runs_of
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.records import Record
+from paramserver.wire.tables.pages import Page
+from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.checkpoint.contents import Unfinished, initial_scalars
 from paramserver.worker.checkpoint.tables import SavedTable, spooled
 from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.pull.puller import Puller, Want
 from paramserver.worker.tables.pages import PageReader
+
+Pages: TypeAlias = Callable[..., AsyncIterator[Page]]
+"""Reads the pages of one table at the pinned step. It takes `since=`, as `PageReader.pages` does."""
+ReadTable: TypeAlias = Callable[[TableSpec, Pages, Callable[[int], None]], Awaitable[Any]]
+"""The last argument is to be called with the size of each page."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,11 +63,13 @@ class BlockReader:
         pin: int = 0,
         pages: PageReader,
         directory: Path,
+        read_table: ReadTable | None = None,
     ) -> None:
         """`pin`: its number, by which an asynchronous model is read in place of a version (Y4 one-moment).
         `directory`: for the temporary files that receive the rows of tables."""
         self._pages = pages
         self._directory = directory
+        self._read_table: ReadTable = read_table or self._spool
         self._pin = pin if layout.spec.mode.asynchronous else 0
         self._layout = layout
         self._puller = puller
@@ -76,7 +87,8 @@ class BlockReader:
     async def read(self, step: int, arrived: Callable[[int], None], updated: Collection[int] = ()) -> Blocks:
         """Read version `step`, waiting for it if necessary. `updated`: the blocks that are one version further."""
         layout, puller = self._layout, self._puller(arrived)
-        tables = [await self._table(position, step, arrived) for position in range(len(layout.spec.tables))]
+        pages = partial(self._pages.pages, version=step, state=not self._weights_only, pin=self._pin)
+        tables = [await self._read_table(one, partial(pages, at), arrived) for at, one in enumerate(layout.spec.tables)]
         updated = [block for block in updated if block < layout.blocks]
         weights, *slots = (np.zeros(layout.elements, FLOAT) for _ in range(1 + self._slots))
         scalars, tracked = initial_scalars(layout), not layout.blocks
@@ -109,11 +121,9 @@ class BlockReader:
             step = min(map(sum, (*ticks.values(), *part_clocks)))
         return Blocks(step, weights, tuple(slots), scalars, records, unfinished, tuple(tables), part_clocks)
 
-    async def _table(self, position: int, step: int, arrived: Callable[[int], None]) -> SavedTable:
+    async def _spool(self, spec: TableSpec, pages: Pages, arrived: Callable[[int], None]) -> SavedTable:
         def written(size: int) -> None:
             self.total_bytes += size  # the size of a table is known only at its end
             arrived(size)
 
-        pages = self._pages.pages(position, step, state=not self._weights_only, pin=self._pin)
-        spec = self._layout.spec.tables[position]
-        return await spooled(spec, pages, self._directory, written, weights_only=self._weights_only)
+        return await spooled(spec, pages(), self._directory, written, weights_only=self._weights_only)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from paramserver.wire.layout import Layout
-from paramserver.worker.checkpoint.blocks import BlockReader, Blocks
+from paramserver.worker.checkpoint.blocks import BlockReader, Blocks, ReadTable
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
 from paramserver.worker.cluster.discovery import Cluster
@@ -87,6 +87,8 @@ class Saver:
         """Whether to leave out the state of the optimizer and of the ranks."""
         self.directory = Path()
         """Where the rows of tables are kept until the checkpoint is written."""
+        self.read_table: ReadTable | None = None
+        """Reads a table instead, for a caller that does not write a checkpoint."""
         self.step: int | None = None
         self.model: Description | None = None
         """The model that is saved."""
@@ -101,7 +103,11 @@ class Saver:
         """Read the model. `progress(bytes so far, bytes in all)` is called on the event loop, first with 0 once the
         version is pinned. Has no time limit of its own: the caller cancels it. Raises FailedPrecondition when the pin's
         lease ended."""
-        model = self.model = await self._catalogue.describe(name)
+        return await self.run_model(await self._catalogue.describe(name), step, progress)
+
+    async def run_model(self, model: Description, step: int | None, progress: Progress) -> Checkpoint:
+        """As `run`, for one generation of a model."""
+        self.model, name = model, model.spec.name
         check_trained(model.spec)
         if not model.open:
             raise FailedPrecondition(f"model {name!r} has no values yet", "wait until a worker has initialized it")
@@ -230,6 +236,7 @@ class Saver:
             pin=pin,
             pages=made(PageReader, lambda _: None),
             directory=self.directory,
+            read_table=self.read_table,
         )
 
     @contextlib.asynccontextmanager

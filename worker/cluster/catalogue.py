@@ -29,6 +29,7 @@ from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
 
 GROUP = 0
+PIN_RETRY_S = 0.1
 
 T = TypeVar("T")
 
@@ -365,8 +366,15 @@ class Catalogue:
 
     async def pin(self, model: Description, step: int | None) -> PinGrant:
         request = pb.PinModelRequest(model=model.model, generation=model.generation, step=step)
-        answer = await self._of(model, self._command(Method.PIN_MODEL, request))
-        return PinGrant(answer.pin, answer.step, answer.lease_ms)
+        while True:
+            try:
+                answer = await self._of(model, self._command(Method.PIN_MODEL, request))
+                return PinGrant(answer.pin, answer.step, answer.lease_ms)
+            except FailedPrecondition as error:
+                # Subscribers that copy tables pin briefly and often, so they and saves wait for each other.
+                if not model.spec.tables or "is being saved" not in error.cause:
+                    raise
+            await asyncio.sleep(PIN_RETRY_S)
 
     async def release_pin(self, model: Description, pin: int) -> None:
         request = pb.ReleasePinRequest(model=model.model, generation=model.generation, pin=pin)

@@ -118,13 +118,16 @@ class Subscriber:
         ```
     """
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Client, name: str, **options: Any) -> None:
         """Create a subscriber, with the arguments of `paramserver.Subscriber`.
 
+        A lookup in `weights.tables` blocks while it reads rows that are not cached, so call it in a thread or pass
+        `copy_tables=True`.
+
         Raises:
-            InvalidArgument: The name is invalid.
+            InvalidArgument: An argument is invalid.
         """
-        self._subscriber = BlockingSubscriber(client._client, name)
+        self._subscriber = BlockingSubscriber(client._client, name, **options)
         self.name = name
 
     async def pull(

@@ -43,13 +43,15 @@ from paramserver.worker.errors import (
 )
 from paramserver.worker.futures import Future
 from paramserver.worker.publish.connection import Connection, connection_of
-from paramserver.worker.publish.contents import Contents, Fingerprint, packed
+from paramserver.worker.publish.contents import Contents, Fingerprint, packed, written
 from paramserver.worker.publish.deltas import WORTH, Delta
 from paramserver.worker.publish.held import Held
+from paramserver.worker.publish.table_following import CACHE_ROWS, REFRESH_S, TableFollowing, start_version
+from paramserver.worker.publish.table_readers import TableReader
 from paramserver.worker.publish.weights import Weights
 from paramserver.worker.pull.puller import Puller, Want
 from paramserver.worker.push.gradients import Norms
-from paramserver.worker.spec import check_name
+from paramserver.worker.spec import check_name, check_no_tables
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
 if TYPE_CHECKING:
@@ -322,7 +324,8 @@ class Following:
     def trained(self, found: Sequence[tuple[Tensors, Description]]) -> Weights:
         """A step of a model that is trained, or a round of all fragments of a run, as a version."""
         arrays = {name: one[t.name] for one, model in found for t in model.spec.tensors for name in names_of(t)}
-        made, step, model = packed(arrays, None, NonFinite.ALLOW), min(one.version for one, _ in found), found[0][1]
+        made = packed(arrays, None, NonFinite.ALLOW) if arrays else written({})
+        step, model = min(one.version for one, _ in found), found[0][1]
         with self._taking:
             self._held.whole(made.flat, made.size, made.named)
             contents = self._held.taken(made.size)
@@ -344,15 +347,29 @@ class Subscriber:
         ```
     """
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        *,
+        cache_rows: int = CACHE_ROWS,
+        refresh_interval: float = REFRESH_S,
+        copy_tables: bool = False,
+    ) -> None:
         """Create a subscriber without contacting the servers.
 
         Args:
             client: A connected client.
             name: The name of published weights or of a trained model. It does not have to exist yet.
+            cache_rows: For a model with embedding tables, the number of rows to cache per table. `weights.tables` reads
+                other rows from the servers.
+            refresh_interval: The seconds for which a cached row is used, which is its maximum staleness. With
+                `copy_tables`, the minimum time between two versions.
+            copy_tables: Keep all rows in memory instead, so that each version has the rows and the dense weights of
+                one step. Only changed and evicted rows are transferred. It needs a worker's token.
 
         Raises:
-            InvalidArgument: The name is invalid.
+            InvalidArgument: An argument is invalid.
         """
         check_name("name", name)
         self.name = name
@@ -360,6 +377,7 @@ class Subscriber:
         self._calls = client._calls
         self._core = Following(connection_of(client), name)
         self._trained: dict[str, Model] = {}
+        self._tables = TableFollowing(connection_of(client), cache_rows, refresh_interval, copies=copy_tables)
 
     def pull(
         self, *, version: int | None = None, min_version: int | None = None, timeout: float | None = None
@@ -367,7 +385,7 @@ class Subscriber:
         """Return one version, and wait for it if necessary. By default this is the newest version.
 
         Args:
-            version: Return exactly this version.
+            version: Return exactly this version. A model with embedding tables raises `InvalidArgument`.
             min_version: Wait until the newest version is at least this one. It may be negative, as `step - 4` is at
                 the start of training.
             timeout: Seconds to wait. None uses the client's timeout.
@@ -465,22 +483,39 @@ class Subscriber:
     ) -> Waiting[Weights]:
         began = time.monotonic()
 
+        def passed(model: Description) -> int:
+            """The newest step that is not wanted."""
+            same = newer_than is not None and newer_than[0] == model.generation
+            return max(newer_than[1] if newer_than is not None and same else -1, min_version - 1)
+
+        def with_tables(dense: Tensors, of: Description, model: Model) -> Future[Any]:
+            left = max(0.001, end - time.monotonic())
+            return self._tables.start(model, dense if model._engine.model.generation == of.generation else None, left)
+
         def start(model: Model) -> Future[Any]:
             left = max(0.001, end - time.monotonic())
             if version is not None:
+                check_no_tables(model.spec, "pulling an exact version")
                 return model.pull_later(version=version, timeout=left)
-            same = newer_than is not None and newer_than[0] == model._engine.model.generation
-            least = max(newer_than[1] if newer_than is not None and same else -1, min_version - 1)
+            least = passed(model._engine.model)
+            if not model.spec.tensors:
+                return start_version(model, least, left)
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
 
         while True:
+            tables: Mapping[str, TableReader] = {}
             if len(self._core.models) > 1:
                 found = yield from self._round(version, min_version, newer_than, end)
             else:
                 tensors, described = yield from self._of_model(self.name, start, end)
+                if tensors is not None and described.spec.tables:
+                    reading = partial(with_tables, tensors, described)
+                    (tensors, tables), described = yield from self._of_model(self.name, reading, end)
+                    tensors = None if tensors is None or tensors.version <= passed(described) else tensors
                 found = [] if tensors is None else [(tensors, described)]
             if found:
                 weights: Weights = yield partial(self._core.trained, found)
+                weights.tables = tables
                 return weights
             now = time.monotonic()
             if now >= end:
@@ -518,6 +553,8 @@ class Subscriber:
         """(generation, step)"""
 
         def start(model: Model) -> Future[Tensors]:
+            if not model.spec.tensors:
+                return start_version(model, -1, max(0.001, end - time.monotonic()))
             smallest = min(model.spec.tensors, key=lambda tensor: tensor.elements).name
             return model.pull_later([smallest], consistency=LINEARIZABLE, timeout=max(0.001, end - time.monotonic()))
 

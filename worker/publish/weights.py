@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from paramserver.worker.publish.contents import Array, Contents
+from paramserver.worker.publish.table_readers import TableReader
 
 
 class Weights(Mapping[str, Array]):
@@ -21,6 +22,8 @@ class Weights(Mapping[str, Array]):
         digest: The xxh3-128 hash of the version, in hexadecimal. For a version in parts, the hash of the parts' hashes.
         changed: The names of the tensors that differ from the last version that this subscriber returned. Calls that
             failed, timed out or were cancelled do not count. In the first version, all tensors have changed.
+        tables: The embedding tables of a model that is trained on the servers, by name. `digest`, `changed`,
+            `safetensors` and `torch()` cover only the dense tensors.
     """
 
     def __init__(self, contents: Contents, version: int, epoch: int, named: str, changed: tuple[str, ...] = ()) -> None:
@@ -28,6 +31,7 @@ class Weights(Mapping[str, Array]):
         self.epoch = epoch
         self.digest = named
         self.changed = changed
+        self.tables: Mapping[str, TableReader] = {}
         self._contents = contents
 
     def __getitem__(self, name: str) -> Array:

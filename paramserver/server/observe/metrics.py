@@ -92,6 +92,7 @@ class Metrics:
         yield _gauge("cluster_nodes", "Nodes in the cluster, including those that are down.", len(self._nodes))
         yield from _groups(status.groups, self._leaderships, self._groups)
         yield from self._models()
+        yield from _tables(status.groups)
         yield from _rounds(self._catalogue())
         yield from self._disk_space(status)
         yield _histogram(
@@ -213,6 +214,25 @@ def _counts(counters: Mapping[str, int]) -> Iterator[Metric]:
     bounds.append(("+Inf", float(counters.get("loop_lag_samples", 0))))
     text = "Delay of the event loop, which handles votes and heartbeats."
     yield _histogram("loop_lag_seconds", text, bounds, counters.get("loop_lag_total_ms", 0) / 1000)
+
+
+def _tables(groups: Iterable[pb.GroupState]) -> Iterator[Metric]:
+    parts = {(one.model_name, one.table, str(state.group)): one for state in groups for one in reversed(state.tables)}
+    labels = ["model", "table", "group"]
+
+    def of(field: str) -> dict[Any, float]:
+        return {key: getattr(one, field) for key, one in parts.items()}
+
+    yield _gauge("table_rows", "Rows in this group's part of the table.", of("rows"), labels)
+    yield _gauge("table_memory_bytes", "Memory that this replica uses for the part.", of("memory_bytes"), labels)
+    yield _gauge("table_full", "1 if the part is full and has turned keys away.", of("full"), labels)
+    limits = {key[:2]: one.max_rows for key, one in parts.items()}
+    yield _gauge("table_max_rows", "The max_rows of the whole table.", limits, labels[:2])
+    yield _counter("table_admissions", "Rows that were created or loaded.", labels, of("admitted"))
+    yield _counter("table_evictions", "Rows that expired.", labels, of("evicted"))
+    causes = {"full": "rejected", "admit_after": "filtered"}
+    dropped = {(*key, cause): count for cause, field in causes.items() for key, count in of(field).items()}
+    yield _counter("table_dropped_gradients", "Gradients of keys that got no row.", [*labels, "reason"], dropped)
 
 
 def _rounds(models: Iterable[Model]) -> Iterator[Metric]:

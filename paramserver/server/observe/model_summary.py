@@ -9,10 +9,12 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict
 from typing import Any
 
 from paramserver.server.observe.history import INTERVALS, WINDOW_S
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.tables.usage import totals
 from paramserver.wire.versions import whole_name
 
 MODELS_MAX = 100
@@ -28,6 +30,9 @@ def summaries(statuses: Sequence[pb.NodeStatus]) -> list[Summary]:
     freshest = max((status for status in statuses if status.uses), key=_catalogue_index, default=pb.NodeStatus())
     uses = {use.model: use for use in freshest.uses}
     models = [_summary(replicas[model], uses.get(model)) for model in sorted(replicas)]
+    tables = totals(state for status in statuses for state in status.groups)
+    for one in models:
+        one["tables"] = [asdict(table) for table in tables if table.model == one["model"]]
     # Servers of an earlier release report no mode, and list the parts of published weights.
     models = [one for one in models if one["mode"] or whole_name(one["name"]) == one["name"]]
     return sorted(_with_runs(models, uses), key=lambda one: (not one["active"], not one["rates"], -one["model"]))[

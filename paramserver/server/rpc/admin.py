@@ -25,6 +25,7 @@ from paramserver.server.rpc.groups import Groups, Hosted, home_of
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.table.usage import table_states
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import kernels
 
@@ -173,6 +174,8 @@ class AdminService:
             state.snapshot_index = core.snapshot_index
             state.flushed_index = core.flushed_index
             _tell_more(state, core)
+        if isinstance(hosted.machine, ShardMachine):
+            state.tables.extend(table_states(hosted.machine.shards.values()))
         if blocks_max and isinstance(hosted.machine, ShardMachine):
             state.blocks.extend(_blocks(hosted.machine, blocks_max, model))
         return state

@@ -1,0 +1,35 @@
+"""Shows the size and activity of embedding tables in `status` and `model show`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from paramserver.cli.load import size
+from paramserver.cli.text import escape, table
+
+if TYPE_CHECKING:
+    from paramserver.admin.status import Answer
+    from paramserver.wire.tables.usage import TableUsage
+
+HEAD = ("model", "table", "rows", "max rows", "memory", "admitted", "evicted", "filtered", "rejected", "note")
+
+
+def usage(answers: Sequence[Answer]) -> list[TableUsage]:
+    from paramserver.admin.status import reached
+    from paramserver.wire.tables.usage import totals
+
+    return totals(group for node in reached(answers) for group in node.groups)
+
+
+def lines(tables: Sequence[TableUsage], width: int | None = None) -> list[str]:
+    return ["", *table(HEAD, list(map(_row, tables)), width, keys=2)] if tables else []
+
+
+def _row(one: TableUsage) -> tuple[str, ...]:
+    notes = ["FULL"] * one.full
+    if one.other_parts:
+        notes.append(f"without {one.other_parts} unreachable group{'s' * (one.other_parts > 1)}")
+    counts = map(str, (one.admitted, one.evicted, one.filtered, one.rejected))
+    names = escape(one.model_name), escape(one.table)
+    return (*names, str(one.rows), str(one.max_rows), size(one.memory_bytes), *counts, ", ".join(notes))

@@ -1,0 +1,39 @@
+"""What a replica reports about its parts of tables."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator
+
+from paramserver.server.shard.state import Shard
+from paramserver.server.table.shard import TableShard
+from paramserver.v1 import paramserver_pb2 as pb
+
+TABLES_MAX = 1024
+"""Per group, which limits the size of a status and the number of metric series."""
+
+
+def table_states(shards: Iterable[Shard]) -> Iterator[pb.TableState]:
+    """The tables of the newest models come first."""
+    newest = sorted((one for one in shards if isinstance(one, TableShard)), key=lambda one: -one.info.create.model)
+    return itertools.islice(itertools.chain.from_iterable(map(_states, newest)), TABLES_MAX)
+
+
+def _states(shard: TableShard) -> Iterator[pb.TableState]:
+    create = shard.info.create
+    for table, store in zip(create.spec.tables, shard.stores, strict=True):
+        counters = store.counters
+        yield pb.TableState(
+            model=create.model,
+            model_name=create.spec.name,
+            table=table.name,
+            max_rows=table.max_rows,
+            rows=counters.rows,
+            memory_bytes=store.memory_bytes,
+            admitted=counters.admitted,
+            evicted=counters.evicted,
+            rejected=counters.rejected,
+            filtered=counters.filtered,
+            full=store.full and counters.rejected > 0,
+            other_parts=create.parts - 1,
+        )

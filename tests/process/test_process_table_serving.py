@@ -1,0 +1,169 @@
+"""Following, serving and monitoring a model with tables, on real servers."""
+
+from __future__ import annotations
+
+import json
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver import errors
+from paramserver.cli import codes
+from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
+from paramserver.lab.ports import ReservedPorts
+from tests.process.small import SMALL
+from tests.process.test_process_serving import await_ready, posted
+from tests.process.test_process_tables import ONES, ones, opened, table
+from tests.process.test_process_upgrade import CALM
+from tests.process.test_process_watching import get, samples
+
+KEYS = np.arange(-50, 400)
+PREDICTOR = """
+def predict(weights, keys):
+    return (weights.tables["ids"].lookup(keys)[:, 0] + 100 * weights["w"][0]).tolist()
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(options=ServerOptions(flags=(*SMALL.flags, *CALM), metrics=True)) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with paramserver.connect(cluster.endpoints, timeout=100) as connected:
+        yield connected
+
+
+def test_a_copy_has_the_rows_and_weights_of_one_step_while_training_and_saves_continue(client, tmp_path):
+    model = opened(client, "copied", tables={"ids": table(expire_after_steps=3)})
+    expected, enough = {0: model.tables["ids"].lookup(KEYS)}, threading.Event()
+
+    def train():
+        while not enough.is_set():
+            model.push_pull(ONES, rows=ones(np.random.default_rng(model.step).choice(KEYS, 40))).result()
+            expected[model.step] = model.tables["ids"].lookup(KEYS)
+
+    versions = paramserver.Subscriber(client, "copied", copy_tables=True, refresh_interval=0).follow(timeout=100)
+    with ThreadPoolExecutor(2) as pool:
+        training, seen = pool.submit(train), []
+        try:
+            saving = pool.submit(client.save, "copied", tmp_path / "copied.npz")
+            while len(seen) < 4 or seen[-1].version < 10 or not saving.done():
+                seen.append(next(versions))
+        finally:
+            enough.set()
+        training.result(), saving.result()
+    for weights in seen:
+        assert weights["w"][0] == 1 - weights.version
+        assert weights.tables["ids"].lookup(KEYS).tobytes() == expected[weights.version].tobytes()
+        assert len(weights.tables["ids"].rows()[0]) <= 4 * 40
+
+
+def test_a_copy_receives_only_changes_and_starts_again_with_a_new_model(client):
+    tables = {"ids": table(init_scale=0.0, expire_after_steps=3)}
+    model = client.model("deltas", tables=tables, rank=0)
+    subscriber = paramserver.Subscriber(client, "deltas", copy_tables=True, refresh_interval=0)
+
+    def after(keys):
+        received = subscriber._tables.received
+        model.push(rows=ones(keys)).result()
+        stored, rows = subscriber.pull(min_version=model.step).tables["ids"].rows()
+        return dict(zip(stored.tolist(), rows[:, 0].tolist(), strict=True)), subscriber._tables.received - received
+
+    assert after(KEYS) == (dict.fromkeys(KEYS.tolist(), -1), 24 * len(KEYS))
+    assert after([7]) == (dict.fromkeys(KEYS.tolist(), -1) | {7: -2}, 24)
+    assert [after([7]) for _ in range(3)][-1][0] == {7: -5}
+    assert subscriber.lag == 0
+    model.close()
+    client.delete("deltas")
+    model = client.model("deltas", tables=tables, rank=0)
+    assert after([8])[0] == {8: -1}
+
+
+def test_a_copy_follows_asynchronous_training(client):
+    model = opened(client, "asynchronous", mode=paramserver.asp(), ranks=2)
+    subscriber = paramserver.Subscriber(client, "asynchronous", copy_tables=True, refresh_interval=0)
+    for pushes in (1, 2):
+        model.push_pull(ONES, rows=ones(KEYS)).result()
+        weights = subscriber.pull(min_version=pushes)
+        assert {weights["w"][0] - 1, *weights.tables["ids"].lookup(KEYS).flat} == {-pushes}
+
+
+def test_a_cache_is_as_stale_as_requested(client):
+    model = opened(client, "cached")
+    slow, fresh = (paramserver.Subscriber(client, "cached", refresh_interval=one) for one in (1e6, 0))
+    before = [one.pull().tables["ids"] for one in (slow, fresh)]
+    assert [one.lookup([1])[0, 0] for one in before] == [0, 0]
+    model.push_pull(ONES, rows=ones([1, 2])).result()
+    assert [one.lookup([1, 2])[:, 0].tolist() for one in before] == [[0, -1], [-1, -1]]
+    with pytest.raises(errors.InvalidArgument, match="has tables"):
+        fresh.pull(version=1)
+    with pytest.raises(errors.InvalidArgument, match="cache_rows"):
+        paramserver.Subscriber(client, "cached", cache_rows=-1)
+
+
+@pytest.fixture
+def port():
+    with ReservedPorts(1) as ports:
+        yield ports.numbers[0]
+
+
+@pytest.mark.parametrize("flags", [["--copy-tables"], ["--cache-rows", "10"]], ids=" ".join)
+def test_serve_follows_the_tables(cluster, client, tmp_path, port, flags):
+    name = f"served{len(flags)}"
+    model = opened(client, name)
+    (tmp_path / "rows.py").write_text(PREDICTOR)
+    command = [sys.executable, "-m", "paramserver", "serve", name, "--module", "rows:predict", *flags]
+    command += ["--refresh-interval", "0", "--listen", f"127.0.0.1:{port}", "--servers", cluster.endpoints]
+    child = cluster.start_child(name, command, {"PYTHONPATH": str(tmp_path)})
+    await_ready(child)
+    assert posted(port, "[1, 2]")[1]["predictions"] == [100, 100]
+    model.push_pull(ONES, rows=ones([1])).result()
+    wait_for(lambda: posted(port, "[1]")[1]["version"] == 1, "the next version", 60)
+    assert posted(port, "[1, 2]")[1]["predictions"] == [-1, 0]
+    assert posted(port, '["a"]')[0] == 400
+    assert child.terminate(60) == 0
+
+
+def test_commands_that_write_only_dense_weights_reject_tables(cluster, client, tmp_path):
+    opened(client, "partly")
+    for words in (("model", "export", "partly", "one.safetensors"), ("weights", "mirror", "partly", "mirror")):
+        done = cluster.command(*words[:3], str(tmp_path / words[3]))
+        assert (done.returncode, "has embedding tables" in done.stderr) == (codes.REFUSED, True)
+    assert not list(tmp_path.rglob("*.safetensors"))
+
+
+def test_status_metrics_and_the_page_count_each_row_once(cluster, client):
+    tables = {"ids": table(max_rows=1000, admit_after=2, expire_after_steps=1), "few": table(max_rows=5, buckets=1)}
+    model = opened(client, "counted", tables=tables)
+    for keys in ([*range(100), *range(60)], [*range(100, 130)] * 2, [*range(100, 130)]):
+        model.push_pull(ONES, rows=ones(keys) | {"few": ones(range(7))["ids"]}).result()
+
+    def by_metrics(name):
+        found = samples(cluster, 1).items()
+        return sum(value for (one, labels), value in found if one == name and ("model", "counted") in labels)
+
+    def on_the_page():
+        model = next(
+            (one for one in json.loads(get(cluster, 1, "/state")[1])["models"] if one["name"] == "counted"), {}
+        )
+        return {one["table"]: (one["rows"], one["evicted"]) for one in model.get("tables", ())}
+
+    wait_for(lambda: by_metrics("paramserver_table_dropped_gradients_total") == 46, "the last step in the metrics", 60)
+    wait_for(lambda: by_metrics("paramserver_table_rows") == 35, "the rows in the metrics", 60)
+    wait_for(lambda: on_the_page() == {"ids": (30, 60), "few": (5, 0)}, "the rows on the page", 60)
+    shown = json.loads(cluster.command("model", "show", "counted", "--json").stdout)["tables"]
+    fields = ("rows", "admitted", "evicted", "filtered", "rejected", "full", "other_parts")
+    assert {one["name"]: [one["usage"][field] for field in fields] for one in shown} == {
+        "ids": [30, 90, 60, 40, 0, False, 0],
+        "few": [5, 5, 0, 0, 6, True, 0],
+    }
+    lines = [one.split() for one in cluster.command("status").stdout.splitlines()]
+    cells = [cell for line in lines if line[:2] == ["counted", "few"] for cell in line[2:]]  # it may be split in two
+    assert cells[:2] + cells[4:] == ["5", "5", "5", "0", "0", "6", "FULL"]

@@ -1,0 +1,132 @@
+"""Follows the tables of a model that is trained on the servers, for a `Subscriber`.
+
+A cache reads rows with linearizable lookups. A copy is updated like a checkpoint is read, from a pinned step (R4
+pinned-step), but receives only the rows that changed or were evicted since its previous step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
+
+from paramserver.wire.layout import Flat
+from paramserver.wire.tables.keys import HASH, Distinct, Hashes
+from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.checkpoint.blocks import Pages
+from paramserver.worker.checkpoint.save import Saver
+from paramserver.worker.consistency import LINEARIZABLE
+from paramserver.worker.errors import Gone, InvalidArgument
+from paramserver.worker.futures import Future
+from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.table_readers import CachedTable, TableCopy, TableReader
+from paramserver.worker.pull.puller import Want
+from paramserver.worker.tensors import Tensors
+
+if TYPE_CHECKING:
+    from paramserver.worker.model import Model
+
+CACHE_ROWS = 100_000
+REFRESH_S = 1.0
+
+Step = tuple[Tensors | None, Mapping[str, TableReader]]
+
+
+class TableFollowing:
+    def __init__(self, to: Connection, cache_rows: int, refresh_s: float, *, copies: bool) -> None:
+        """Raises InvalidArgument."""
+        if isinstance(cache_rows, bool) or not isinstance(cache_rows, int) or cache_rows < 0:
+            raise InvalidArgument(f"cache_rows {cache_rows!r}", "expected an integer of at least 0")
+        if isinstance(refresh_s, bool) or not isinstance(refresh_s, int | float) or not 0 <= refresh_s < math.inf:
+            raise InvalidArgument(f"refresh_interval {refresh_s!r}", "expected a finite number of seconds, at least 0")
+        self._to, self._cache_rows, self._refresh_s, self._copies = to, cache_rows, refresh_s, copies
+        self._model: Model | None = None
+        """The handle that `_tables` belong to. A model that is loaded or created again gets another handle."""
+        self._tables: Mapping[str, TableReader] = {}
+        self._step: int | None = None
+        """The step of the copies."""
+        self._updated_s = -math.inf
+        self._turn = asyncio.Lock()
+        self._saver: Saver | None = None
+        self.received = 0
+        """The bytes of rows and evictions that the copies have received."""
+
+    def start(self, model: Model, dense: Tensors | None, timeout: float) -> Future[Step]:
+        """The tables for these dense weights. Copies come with the dense weights of their own step. `dense` is None
+        if the model was replaced after they were read."""
+        if model is not self._model:
+            self._model, self._step = model, None
+            self._tables = {} if self._copies else self._caches(model)
+
+        async def work() -> Step:
+            if not self._copies:
+                return dense, self._tables
+            async with self._turn:
+                await asyncio.sleep(self._updated_s + self._refresh_s - time.monotonic())
+                return await self._update(model)
+
+        return model._calls.start(work(), timeout, f"reading the tables of {model.name!r}", self._why)
+
+    def _why(self) -> str:
+        return "" if self._saver is None else self._saver.why()
+
+    def _caches(self, model: Model) -> dict[str, TableReader]:
+        def fetch(name: str, hashes: Hashes) -> Flat:
+            keys = Distinct(hashes, np.empty(0, np.int32))
+            return cast(Flat, model.tables[name].lookup(keys, consistency=LINEARIZABLE))
+
+        return {
+            spec.name: CachedTable(spec, partial(fetch, spec.name), self._cache_rows, self._refresh_s)
+            for spec in model.spec.tables
+        }
+
+    async def _update(self, model: Model) -> Step:
+        to, described = self._to, model._engine.model
+        # The parts of an asynchronous model share no step, so there is none from which to request changes.
+        before, since = self._tables, None if described.spec.mode.asynchronous else self._step
+
+        async def read(spec: TableSpec, pages: Pages, arrived: Callable[[int], None]) -> TableCopy:
+            async def after(copy: Any, since: int | None) -> TableCopy:
+                changes = []
+                async for page in pages(since=since):
+                    changes.append(page)
+                    self.received += page.hashes.nbytes + page.values.nbytes + page.evicted.nbytes
+                    arrived(0)
+                return await to.aside(partial(copy._after, changes))
+
+            try:
+                if since is not None:
+                    return await after(before[spec.name], since)
+            except Gone:  # the servers no longer know all evictions since that step
+                pass
+            return await after(TableCopy(spec), None)
+
+        saver = self._saver = Saver(
+            network=to.network, cluster=to.cluster, routes=to.routes, catalogue=to.catalogue, replicas=to.replicas
+        )
+        saver.weights_only, saver.read_table = True, read
+        found = await saver.run_model(described, None, lambda _done, _total: None)
+        dense = Tensors(model._engine.layout, found.weights)
+        dense.version = found.step
+        tables = {table.spec.name: cast(TableCopy, table) for table in found.tables}
+        if model is self._model:
+            self._tables, self._step, self._updated_s = tables, found.step, time.monotonic()
+        return dense, tables
+
+
+def start_version(model: Model, newer_than: int, timeout: float) -> Future[Any]:
+    """Like `pull_later(if_newer_than=)`, for a model that has only tables: empty `Tensors` with a version, or None."""
+
+    async def work() -> Tensors | None:
+        engine = model._engine
+        found = await engine.rows.read([np.empty(0, HASH)] * len(model.spec.tables), Want(None, 0, LINEARIZABLE))
+        empty = Tensors(engine.layout)
+        empty.version = found.version
+        return empty if found.version > newer_than else None
+
+    return model._calls.start(work(), timeout, f"pull of {model.name!r}", model._engine.why)

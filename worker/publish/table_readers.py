@@ -1,0 +1,150 @@
+"""What a subscriber's version has in `Weights.tables`: a cache of hot rows, or a copy of a table at one step."""
+
+from __future__ import annotations
+
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.tables.keys import HASH, Distinct, Hashes, distinct, initial_rows, unhashed
+from paramserver.wire.tables.pages import Page
+from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.tables.arrays import keys_of, like
+
+
+class TableReader(ABC):
+    """One table of a version that a `Subscriber` returned, as in `weights.tables["ids"]`. It is thread-safe.
+
+    Attributes:
+        spec: The table's row width, optimizer and limits.
+    """
+
+    spec: TableSpec
+
+    def lookup(self, keys: Any) -> Any:
+        """Return the rows of some keys. A key without a row gets its initial value.
+
+        Args:
+            keys: Integers of any shape, with repeats: a list, or a NumPy, CuPy or PyTorch array.
+
+        Returns:
+            A new float32 array of shape `keys.shape + (dim,)`, in the library and on the device of the keys.
+
+        Raises:
+            InvalidArgument: The keys are not integers.
+            DeadlineExceeded: A row is not in the cache, and the servers did not respond within the client's timeout.
+        """
+        if isinstance(keys, Distinct):
+            return self._rows(keys.hashes)
+        array = keys_of(self.spec, keys)
+        found = distinct(array)
+        return like(keys, found.expand(self._rows(found.hashes)).reshape(*array.shape, self.spec.dim))
+
+    @abstractmethod
+    def _rows(self, hashes: Hashes) -> Flat:
+        """A new array with the row of each of these ascending hashes."""
+
+
+class CachedTable(TableReader):
+    """A direct-mapped cache: a key's hash selects its only slot. All versions of a model share it."""
+
+    def __init__(
+        self,
+        spec: TableSpec,
+        fetch: Callable[[Hashes], Flat],
+        rows: int,
+        age_s_max: float,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`fetch` must return rows that include every step that was complete when it was called."""
+        self.spec = spec
+        self._fetch, self._age_s_max, self._clock = fetch, age_s_max, clock
+        self._hashes = np.zeros(rows, HASH)
+        self._values = np.zeros((rows, spec.dim), FLOAT)
+        self._requested_s = np.full(rows, -np.inf)
+        self._lock = threading.Lock()
+
+    def _rows(self, hashes: Hashes) -> Flat:
+        if not len(self._hashes):
+            return self._fetch(hashes)
+        slots = (hashes % np.uint64(len(self._hashes))).astype(np.intp)
+        with self._lock:
+            now_s, rows = self._clock(), self._values[slots]
+            usable = (self._hashes[slots] == hashes) & (now_s - self._requested_s[slots] < self._age_s_max)
+        if len(missing := np.flatnonzero(~usable)):
+            rows[missing] = self._fetch(hashes[missing])
+            slots, first = np.unique(slots[missing], return_index=True)
+            kept = missing[first]
+            with self._lock:
+                self._hashes[slots], self._values[slots], self._requested_s[slots] = hashes[kept], rows[kept], now_s
+        return rows
+
+
+class _Layer(NamedTuple):
+    """The changes of some consecutive steps. A key that lost its row has its initial value, and is not `stored`."""
+
+    hashes: Hashes
+    values: Flat
+    stored: npt.NDArray[np.bool_]
+
+    def find(self, hashes: Hashes) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.bool_]]:
+        """The position of each hash, and whether it is there. A layer is never empty."""
+        places = np.minimum(self.hashes.searchsorted(hashes), len(self.hashes) - 1)
+        return places, self.hashes[places] == hashes
+
+
+class TableCopy(TableReader):
+    """All rows of a table at one step, in this process's memory. It never changes, and needs no servers."""
+
+    def __init__(self, spec: TableSpec, layers: Sequence[_Layer] = ()) -> None:
+        self.spec = spec
+        self._layers = tuple(layers)
+        """Oldest first, each more than twice as large as the next. Later versions share the older layers."""
+
+    def rows(self) -> tuple[npt.NDArray[np.int64], Flat]:
+        """Return the keys that have a row, in no useful order, and a copy of their rows. It raises nothing."""
+        whole = _merged(self.spec, self._layers, oldest=True)
+        return unhashed(whole.hashes), whole.values
+
+    def _rows(self, hashes: Hashes) -> Flat:
+        rows, missing = np.empty((len(hashes), self.spec.dim), FLOAT), np.arange(len(hashes))
+        for layer in reversed(self._layers):
+            places, found = layer.find(hashes[missing])
+            rows[missing[found]], missing = layer.values[places[found]], missing[~found]
+        rows[missing] = initial_rows(self.spec, hashes[missing])
+        return rows
+
+    def _after(self, pages: Sequence[Page]) -> TableCopy:
+        """The copy with these changed and evicted rows."""
+        pieces = [_Layer(page.hashes, page.values, np.ones(len(page.hashes), bool)) for page in pages]
+        if len(evicted := np.concatenate([page.evicted for page in pages])):
+            pieces.append(_Layer(evicted, initial_rows(self.spec, evicted), np.zeros(len(evicted), bool)))
+        layers, size = list(self._layers), sum(len(piece.hashes) for piece in pieces)
+        while layers and 2 * size >= len(layers[-1].hashes):
+            pieces.insert(0, layers.pop())
+            size += len(pieces[0].hashes)
+        newest = _merged(self.spec, pieces, oldest=not layers)
+        return TableCopy(self.spec, [*layers, newest] if len(newest.hashes) else layers)
+
+
+def _merged(spec: TableSpec, layers: Sequence[_Layer], *, oldest: bool) -> _Layer:
+    """One layer in which later layers take precedence. `oldest`: no layer is below it, so evicted keys are dropped."""
+    hashes = np.concatenate([np.empty(0, HASH), *(layer.hashes for layer in layers)])
+    stored = np.concatenate([np.empty(0, bool), *(layer.stored for layer in layers)])
+    order = hashes.argsort(kind="stable")
+    last = np.ones(len(order), bool)
+    last[:-1] = hashes[order[1:]] != hashes[order[:-1]]
+    kept = order[last & stored[order] if oldest else last]
+    targets = np.full(len(hashes), -1)
+    targets[kept] = np.arange(len(kept))
+    values, start = np.empty((len(kept), spec.dim), FLOAT), 0
+    for layer in layers:
+        own = targets[start : (start := start + len(layer.hashes))]
+        values[own[own >= 0]] = layer.values[own >= 0]
+    return _Layer(hashes[kept], values, stored[kept])
