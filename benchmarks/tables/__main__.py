@@ -40,6 +40,15 @@ def main() -> None:
     found: dict[str, Any] = json.loads(Path(options.out).read_text()) if kept else {}
     found |= {"benchmark": "tables", "command": machine.command("tables"), "machine": machine.machine()}
     found |= {"versions": machine.versions(), "replicas": 3, "durability": "fsync", "kernels": kernels.in_use()}
+
+    def keep(figures: dict[str, Any]) -> None:
+        """An interrupted run leaves the parts that it finished."""
+        found.update(figures)
+        found.update(ratios=report.ratios(found), wall_s=round(time.monotonic() - began_s))
+        print(found["wall_s"], "s:", figures, file=sys.stderr)
+        if options.out:
+            results.save(found, options.out)
+
     if "speed" in parts:
         try:
             found["peers"] = _peers(options.systems)
@@ -48,13 +57,13 @@ def main() -> None:
         found["steps_per_turn"] = options.steps
         for workers in options.workers:
             measured = speed.measure(options.systems, workers, options.turns, options.steps)
-            print(workers, measured, file=sys.stderr)
-            found.setdefault("speed", {})[str(workers)] = measured
+            keep({"speed": found.get("speed", {}) | {str(workers): measured}})
     if phases := [phase for phase in PHASES if phase in parts]:
-        found |= {"rows": options.rows, **scale.measure(options.rows, options.turns, options.steps, phases)}
+        for figures in scale.measure(options.rows, options.turns, options.steps, phases):
+            keep({"rows": options.rows, **figures})
     if "rowwise" in parts:
-        found |= {"rows": options.rows, **scale.rowwise_memory(options.rows)}
-    results.write(found | {"ratios": report.ratios(found), "wall_s": round(time.monotonic() - began_s)}, options.out)
+        keep({"rows": options.rows, **scale.rowwise_memory(options.rows)})
+    results.write(found, options.out)
 
 
 def _peers(systems: list[str]) -> dict[str, str]:

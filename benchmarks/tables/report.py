@@ -6,6 +6,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.common import markdown
+from benchmarks.tables.workload import IDS
 
 SYSTEMS = {
     "ours": "paramserver, 3 replicas with fsync",
@@ -55,14 +56,14 @@ def speed(result: dict[str, Any]) -> str:
 
 
 def scale(result: dict[str, Any]) -> str:
-    rows = result["rows"]
+    rows = result.get("rows", IDS)
     sizes = [
         ("Memory per row and replica, Adagrad (bytes)", result.get("adagrad_bytes_per_row")),
         ("Memory per row and replica, row-wise Adagrad (bytes)", result.get("rowwise_adagrad_bytes_per_row")),
-        (f"Median step with {rows // 10:,} rows (ms)", median(result["small_step_ms"])),
-        (f"Median step with {rows:,} rows (ms)", median(result["large_step_ms"])),
-        ("Ratio of these steps", result["ratios"]["large_step_to_small"]),
-        (f"Loading {rows:,} rows (s)", result["load_s"]),
+        (f"Median step with {rows // 10:,} rows (ms)", median(result.get("small_step_ms", [None]))),
+        (f"Median step with {rows:,} rows (ms)", median(result.get("large_step_ms", [None]))),
+        ("Ratio of these steps", result["ratios"].get("large_step_to_small")),
+        (f"Loading {rows:,} rows (s)", result.get("load_s")),
     ]
     columns = ("seconds", "steps", "median_ms", "p99_ms", "longest_ms")
     events = [

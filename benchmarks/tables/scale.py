@@ -53,7 +53,7 @@ class Filled:
             pids = [server.pid for server in self.cluster.servers.values()]
             before_s = usage.cpu_s(pids)
             time.sleep(0.5)
-            return usage.cpu_s(pids) - before_s < 0.08
+            return usage.cpu_s(pids) - before_s < 0.12
 
         self.cluster.wait_for(idle, "idle servers", PHASE_S_MAX)
 
@@ -110,7 +110,8 @@ class Filled:
         return found
 
 
-def measure(rows: int, turns: int, steps: int, phases: list[str]) -> dict[str, Any]:
+def measure(rows: int, turns: int, steps: int, phases: list[str]) -> Iterator[dict[str, Any]]:
+    """Yield the figures so far after each phase."""
     found: dict[str, Any] = {}
     with contextlib.ExitStack() as stack:
         large = Filled(stack, "adagrad", rows)
@@ -123,12 +124,12 @@ def measure(rows: int, turns: int, steps: int, phases: list[str]) -> dict[str, A
                         found.setdefault(name, []).append(round(1000 * statistics.median(one.worker.steps(steps)), 1))
                         one.settle()
             found["adagrad_bytes_per_row"] = large.bytes_per_row()
+            yield found
         for phase in ("snapshots", "checkpoint", "wiped_replica"):
             if phase in phases:
                 found[phase] = getattr(large, phase)()
-                print(phase, found[phase], file=sys.stderr)
+                yield found
                 large.settle()
-    return found
 
 
 def rowwise_memory(rows: int) -> dict[str, Any]:

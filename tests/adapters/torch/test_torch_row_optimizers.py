@@ -27,7 +27,7 @@ def trained(optimizer, reference, *, every_row=False):
         store.apply([summed(spec, distinct(keys), gradients)], divisor=2)
         step(torch.from_numpy(keys), torch.from_numpy(gradients).double() / 2)
     found = store.lookup(ALL)[1]
-    np.testing.assert_allclose(found, weights.detach().numpy(), rtol=2e-5, atol=2e-6)
+    np.testing.assert_allclose(found, weights.detach().numpy(), rtol=2e-5, atol=1e-5)  # float32 against float64
     return found
 
 

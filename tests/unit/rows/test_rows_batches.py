@@ -10,6 +10,7 @@ from paramserver.wire.tables.batches import Batch, joined, merged, norms
 from paramserver.wire.tables.keys import cut, distinct, hashed, initial_rows, unhashed
 from paramserver.wire.tables.spec import TableSpec
 from paramserver.wire.tree import TreeSum
+from paramserver.worker.tables.recent_keys import distinct_again
 from tests.unit.rows.rows_helpers import OPTIMIZERS, batch_of, drawn, spec_of
 
 
@@ -92,6 +93,16 @@ def test_ranks_are_added_over_the_tree_of_dense_blocks(ranks):
             total.add(rank, batch.gradients[batch.hashes == one][0] if batch and one in batch.hashes else None)
         assert row.tobytes() == total.finish(np.empty(spec.dim, np.float32)).tobytes()
         assert count == sum(batch.counts[batch.hashes == one].sum() for batch in batches if batch)
+
+
+def test_deduplication_is_reused_only_for_equal_keys():
+    spec, keys = spec_of(), np.arange(4000).reshape(40, 100) % 700
+    first = distinct_again(spec, keys)
+    assert distinct_again(spec, keys.reshape(-1).copy()) is first
+    keys[-1, -1] = -5
+    for changed in (keys, keys.T):
+        found = distinct_again(spec, changed)
+        assert np.array_equal(unhashed(found.hashes)[found.inverse], changed.reshape(-1))
 
 
 def test_the_norm_does_not_depend_on_the_parts():

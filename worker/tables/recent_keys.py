@@ -1,0 +1,27 @@
+"""Lets a push reuse the deduplication of the lookup before it, which usually has the same keys."""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+from paramserver.wire.checksum import digest
+from paramserver.wire.tables.keys import Distinct, Keys, distinct
+from paramserver.wire.tables.spec import TableSpec
+
+KEYS_MIN, KEYS_MAX = 1 << 10, 1 << 20
+"""Fewer keys are deduplicated quickly, and more would keep too much memory."""
+
+_last: WeakKeyDictionary[TableSpec, tuple[bytes, Distinct]] = WeakKeyDictionary()
+
+
+def distinct_again(table: TableSpec, keys: Keys) -> Distinct:
+    """As `distinct`. Keys are compared by content, because the caller may have refilled the same array."""
+    if not KEYS_MIN <= keys.size <= KEYS_MAX:
+        return distinct(keys)
+    flat = np.ascontiguousarray(keys).reshape(-1)
+    content, last = digest([flat.data]), _last.get(table)
+    if last is None or last[0] != content:
+        last = _last[table] = content, distinct(flat)
+    return last[1]
