@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from paramserver.wire.tables.keys import HASH, Distinct, distinct
+from paramserver.wire.tables.keys import HASH, Distinct
 from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.arguments import check_version
 from paramserver.worker.concurrency.user_threads import apart
@@ -18,6 +18,7 @@ from paramserver.worker.model_pull import ModelPull
 from paramserver.worker.pull.puller import Want
 from paramserver.worker.tables.arrays import check_names, keys_of, like
 from paramserver.worker.tables.lookup import Found
+from paramserver.worker.tables.recent_keys import distinct_again
 
 T = TypeVar("T")
 
@@ -196,7 +197,7 @@ class _Lookup:
                 found, shape = given, ()
             else:
                 array = keys_of(table, given)
-                found, shape = distinct(array), (*array.shape, table.dim)
+                found, shape = distinct_again(table, array), (*array.shape, table.dim)
             self._hashes[position], self._asked[name] = found.hashes, (position, given, found, shape)
 
     async def read(self) -> Found:

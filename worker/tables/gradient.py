@@ -23,6 +23,7 @@ from paramserver.worker import errors
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.arrays import check_names, pair_of
+from paramserver.worker.tables.recent_keys import distinct_again
 
 Rows: TypeAlias = Mapping[str, Any]
 """By table: a pair of keys and their gradients, or a `Batch` in which repeated keys are already summed."""
@@ -97,7 +98,7 @@ def _batch(table: TableSpec, given: object) -> Batch:
     if isinstance(given, Batch):
         return given
     flat_keys, gradients = pair_of(table, given, "gradients")
-    return summed(table, keys.distinct(flat_keys), gradients)
+    return summed(table, distinct_again(table, flat_keys), gradients)
 
 
 def checked_rates(spec: ModelSpec, rates: Mapping[str, float]) -> tuple[float, ...]:
