@@ -96,6 +96,8 @@ def summed_rows(spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int)
 
 def _batch(table: TableSpec, given: object) -> Batch:
     if isinstance(given, Batch):
+        if given.gradients.shape != (len(given), table.dim) or (given.counts is not None) != table.counted:
+            raise InvalidArgument(f"table {table.name!r}: the summed rows are those of another table")
         return given
     flat_keys, gradients = pair_of(table, given, "gradients")
     return summed(table, distinct_again(table, flat_keys), gradients)

@@ -81,9 +81,10 @@ class RecipeLoad(SystemLoad):
 
         def checked_apply(entry: Entry) -> Result:
             result = apply(entry)
-            if isinstance(result, Updated) and isinstance(command := decode(entry.payload), UpdateBlock):
-                shard = machine.shards[result.model]
-                self._recipe.applied(command, shard.published[result.block - shard.info.create.first_block].weights)
+            dense = isinstance(result, Updated) and result.block < self._recipe.layout.blocks
+            if dense and isinstance(command := decode(entry.payload), UpdateBlock):
+                shard = machine.shards[command.model]
+                self._recipe.applied(command, shard.published[command.block - shard.info.create.first_block].weights)
             digests = [values_digest(shard.values) for shard in machine.shards.values()]
             if self._values.setdefault((machine.group, entry.index), digests) != digests:
                 raise Violated(f"node {node}, group {machine.group}: other rank values after entry {entry.index}")

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -51,6 +52,8 @@ class Recipe(Training):
         self.norms: dict[int, float] = {}
         """By step: the norm that a rank must report."""
         self.counts: Counter[str] = Counter()
+        self.other_squares: Callable[[int, Sequence[int]], list[float]] = lambda _step, _ranks: []
+        """The squared norms of what the ranks push in a step besides dense blocks."""
         self._clips = clips
         self._updates: defaultdict[int, dict[int, list[Attempt]]] = defaultdict(dict)
         """By step and block: the attempts that were summed."""
@@ -92,6 +95,23 @@ class Recipe(Training):
         if weights is None or weights.tobytes() != self._weights[step + 1][self.layout.block_slice(block)].tobytes():
             raise Violated(f"{what}: the weights differ from the reference run's")
 
+    def decisions(self, command: UpdateBlock) -> tuple[bool, float]:
+        """For the update of a part of the tables: whether it is skipped, and by which factor it is clipped."""
+        step, limit = command.step, self.plan(command.step).max_grad_norm
+        attempts = self._summed(step, self.views[command.view])
+        self._decide_norm(step, attempts)
+        if self._clips and (command.grouped is None or command.grouped.norm != self.norms[step]):
+            raise Violated(f"block {command.block}, step {step} lacks the norm {self.norms[step]} (S16 one-norm)")
+        if _skips(attempts) and not self._clips:
+            self.norms[step] = SKIPPED
+        skipped = _skips(attempts) or (self._clips and self.norms[step] == SKIPPED)
+        return skipped, max(1.0, (self.norms[step] + 1e-6) / limit) if limit else 1.0
+
+    def _decide_norm(self, step: int, attempts: dict[int, Attempt]) -> None:
+        """The first update of a step decides it."""
+        if step not in self.norms:
+            self.norms[step] = self._norm(step, attempts) if self._clips else NO_NORM
+
     def _summed(self, step: int, view: View) -> dict[int, Attempt]:
         """By rank: the last attempt that began under the view's lease or an earlier one."""
         found = {}
@@ -107,7 +127,7 @@ class Recipe(Training):
         layout, updates = self.layout, self._updates[step]
         if not updates:
             self._weights.append(self.at(step).copy())
-            self.norms[step] = self._norm(attempts) if self._clips else NO_NORM
+            self._decide_norm(step, attempts)
         elif len(first := next(iter(updates.values()))) != len(attempts):
             self.counts["blocks with other ranks than the step's first"] += 1
         elif any(one is not other for one, other in zip(first, attempts.values(), strict=True)):
@@ -155,14 +175,14 @@ class Recipe(Training):
             raise ValueError("a skipped step has no sum")
         return total
 
-    def _norm(self, attempts: dict[int, Attempt]) -> float:
+    def _norm(self, step: int, attempts: dict[int, Attempt]) -> float:
         """Squares in float32, sums without rounding. The servers add in float32 only in blocks above 4 KiB."""
         if _skips(attempts):
             return SKIPPED
         squares = np.square(self._total(attempts))
         sums = (math.fsum(squares[self.layout.block_slice(one)].tolist()) for one in range(self.layout.trained_blocks))
         norms = [math.sqrt(one) / len(attempts) for one in sums]
-        return math.sqrt(math.fsum(norm * norm for norm in norms))
+        return math.sqrt(math.fsum([*(norm * norm for norm in norms), *self.other_squares(step, list(attempts))]))
 
 
 def _skips(attempts: dict[int, Attempt]) -> bool:

@@ -56,6 +56,7 @@ class SystemLoad:
 
     fixed_steps: type[Training] = WholeSteps
     """The reference run of a model with fixed ranks."""
+    changer: type[SimulatedChanger] = SimulatedChanger
     compare_ms = 1000
     """How often replicas compare their states."""
     counted: tuple[str, ...] = (
@@ -155,7 +156,7 @@ class SystemLoad:
             self._operator = SimulatedOperator(self, list(cluster.nodes), [spec.group for spec in cluster.groups])
             self._operator.start()
         if self._changing:
-            self._changer = SimulatedChanger(
+            self._changer = self.changer(
                 self, keeping=self.comes_and_goes, cutting=self._cutting, stall_s=self._stall_s
             )
             cluster.scheduler.after(100 * MS, self._changer.start)
@@ -313,9 +314,8 @@ class SystemLoad:
         for model, shard in machine.shards.items():
             if model != course.model:
                 raise Violated(f"node {node}: group {machine.group} keeps model {model}, which was deleted")
-            first = shard.info.create.first_block
             for place, published in enumerate(shard.published):
-                block = first + place
+                block = shard.info.block_at(place)
                 if published.version != steps:
                     raise Violated(f"node {node}: block {block} is at version {published.version}, not {steps}")
                 expected = course.training.at(steps)[self.training.layout.block_slice(block)]

@@ -254,7 +254,7 @@ def _corrupt(stores: Sequence[RowStore], spill: Path | None) -> str:
 def _dump(views: Sequence[View], pieces: Sequence[UpdateRows]) -> Iterator[Bytes]:
     try:
         for view in views:
-            yield from map(memoryview, snapshots.dump(view))
+            yield from (memoryview(chunk) for chunk in snapshots.dump(view))
     except ViewLost as lost:  # the disk had no room for the old rows, or the snapshot was given up
         raise StorageFull(str(lost)) from None
     yield _COUNT.pack(len(pieces))

@@ -1,0 +1,142 @@
+"""Simulated clients of a model with tables: the existing training scripts with rows added, readers, and pins."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any, cast
+
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.schedule import stream
+from paramserver.lab.simulation.changer import SimulatedChanger
+from paramserver.lab.simulation.course import Course
+from paramserver.lab.simulation.recipe_worker import RecipeWorker
+from paramserver.lab.simulation.table_run import HASHES, TableRun
+from paramserver.lab.simulation.worker import SimulatedWorker
+from paramserver.wire.frames import PushKind
+from paramserver.wire.layout import Flat, Layout
+from paramserver.wire.spec import Mode
+from paramserver.wire.tables.keys import Hashes
+from paramserver.worker.checkpoint.save import Saver
+from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.consistency import ANY, LINEARIZABLE
+from paramserver.worker.errors import FailedPrecondition, Gone
+from paramserver.worker.pull.puller import Want
+from paramserver.worker.push.control import StepControl
+from paramserver.worker.push.engine import Engine, StepInFlight
+from paramserver.worker.tables.gradient import Payloads, summed_rows
+from paramserver.worker.tables.lookup import Found, RowReader
+from paramserver.worker.tensors import Tensors
+from paramserver.worker.transport.retry import Budget
+
+if TYPE_CHECKING:
+    from paramserver.lab.simulation.tables import TableLoad
+
+READ_S = 2.0
+
+
+async def checked_lookup(reader: RowReader, run: TableRun, source: random.Random, want: Want, who: str) -> Found:
+    """Look up some keys of every table, and compare the rows with the reference run's."""
+    hashes: list[Hashes] = [HASHES[source.randrange(3) :: source.randrange(1, 4)].copy() for _ in run.tables]
+    found = await reader.read(hashes, want)
+    for position, (keys, rows) in enumerate(zip(hashes, found.rows, strict=True)):
+        if rows.tobytes() != run.rows(position, keys, found.version).tobytes():
+            raise Violated(f"{who} looked up other rows than version {found.version} (T3 lookups-change-nothing)")
+    return found
+
+
+class TableWorker(SimulatedWorker):
+    """Wraps the engine's calls, so that the script of the base class also looks up and pushes rows."""
+
+    async def _train(self, engine: Engine, tensors: Tensors, course: Course) -> None:
+        self._tables = cast("TableLoad", self._system).tables
+        begin, wait, pull = engine.begin, engine.wait, engine.pull
+
+        def begin_with_rows(*arguments: Any) -> StepInFlight:
+            step, kind, gradient, target, empty, ready, control = (*arguments, None, None)[:7]
+            script_submits, control = control is not None, control or StepControl(engine.layout)
+            submit = control.submit
+
+            def submit_with_rows(absent: Collection[int] = (), buffers: Flat | None = None) -> None:
+                submit(absent, buffers, () if kind is PushKind.SKIP else self._payloads(engine.model, step))
+
+            control.submit = submit_with_rows
+            if not script_submits:
+                control.submit()
+            return begin(step, kind, gradient, target, empty, ready, control)
+
+        async def wait_and_look_up(budget: Budget) -> StepInFlight:
+            flight = await wait(budget)
+            await self._look_up(engine, flight.version)
+            return flight
+
+        async def pull_and_look_up(target: Tensors, **options: Any) -> None:
+            await pull(target, **options)
+            await self._look_up(engine, target.version)
+
+        vars(engine).update(begin=begin_with_rows, wait=wait_and_look_up, pull=pull_and_look_up)
+        await self._look_up(engine, engine.step)
+        reading = asyncio.create_task(self._read_rows(engine, course), name=f"lookups of {self.name}")
+        reading.add_done_callback(self._ended)
+        await super()._train(engine, tensors, course)
+
+    def _payloads(self, model: Description, step: int) -> Sequence[Payloads]:
+        given = zip(model.spec.tables, self._tables.given(self.rank, step), strict=True)
+        rows = {table.name: pair for table, pair in given if pair is not None}
+        payloads = summed_rows(model.spec, rows, partial=True, step=step).payloads(model)
+        self._system.cluster.counts["contributions in several frames"] += sum(len(one) > 1 for one in payloads)
+        return payloads
+
+    async def _look_up(self, engine: Engine, version: int) -> None:
+        """A fixed rank can always read the version of its step, even if some parts are past it."""
+        ahead = any(self._tables.version_of(part) > version for part in range(engine.model.parts))
+        with contextlib.suppress(*([] if engine.model.spec.mode is Mode.FIXED else [Gone])):
+            await checked_lookup(engine.rows, self._tables, self._random, Want(version), self.name)
+            self._system.cluster.counts["lookups of the version before"] += ahead
+
+    async def _read_rows(self, engine: Engine, course: Course) -> None:
+        """As a reader without a rank."""
+        source, seen = stream(course.cluster.seed, f"lookups of {self.name}, life {self.life}"), 0
+        while True:
+            await asyncio.sleep(source.randrange(10, 200) / 1000)
+            consistency = source.choice((ANY, LINEARIZABLE))
+            least = max(seen, course.steps if consistency is LINEARIZABLE else 0)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(READ_S):
+                    want = Want(consistency=consistency)
+                    seen = (await checked_lookup(engine.rows, self._tables, source, want, self.name)).version
+                if seen < least:
+                    raise Violated(f"{self.name}: a lookup gave version {seen} after version {least} was seen")
+                course.cluster.counts["lookups of the newest version"] += 1
+
+
+class RecipeTableWorker(TableWorker, RecipeWorker):
+    pass
+
+
+class TableChanger(SimulatedChanger):
+    """Instead of saving, it pins a version and looks up its rows after training has continued."""
+
+    async def _save(self, saver: Saver, model: Description) -> None:
+        system, catalogue = cast("TableLoad", self._system), saver._catalogue
+        reader = RowReader(
+            network=saver._network,
+            cluster=saver._cluster,
+            routes=saver._routes,
+            model=lambda: model,
+            layout=Layout(model.spec),
+        )
+        try:
+            pin = await catalogue.pin(model, None)
+        except FailedPrecondition:
+            return
+        await asyncio.sleep(self._random.randrange(400) / 1000)
+        with contextlib.suppress(TimeoutError, Gone):  # the pin may have expired, or all replicas were restored
+            async with asyncio.timeout(READ_S):
+                old = system.course(model.model).steps > pin.step + 1
+                await checked_lookup(reader, system.tables, self._random, Want(pin.step), self.name)
+                system.cluster.counts["lookups of an old pinned version"] += old
+        with contextlib.suppress(FailedPrecondition):
+            await catalogue.release_pin(model, pin.pin)

@@ -1,0 +1,118 @@
+"""The reference run of a simulated model's tables: what each rank pushes, and what each part must contain.
+
+A rank's rows are a function of the seed, the step and the rows at that step. When a part first takes a step on any
+replica, the reference takes it too, with the ranks that the update names.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+
+import numpy as np
+
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.lab.simulation.reference import Array
+from paramserver.lab.simulation.table_reference import Given, ReferenceTable
+from paramserver.server.table.shard import TableShard
+from paramserver.wire.norms import norm_of
+from paramserver.wire.optimizers import adagrad, adam, sgd
+from paramserver.wire.tables.keys import Hashes, Keys, cut, distinct
+from paramserver.wire.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
+from paramserver.wire.tables.spec import TableSpec
+
+KEYS: Keys = np.array([*range(-60, 60), -(2**63), 2**63 - 1])
+HASHES = distinct(KEYS).hashes
+"""All keys that a run uses."""
+
+
+def draw_tables(source: random.Random) -> tuple[TableSpec, ...]:
+    """A wide table, so that updates take several log entries, and a narrow one that filters keys and fills up."""
+    optimizers: list[RowOptimizer] = [sgd(0.1), adagrad(0.1), adam(0.01), rowwise_adagrad(0.1), ftrl(0.5, l1=0.01)]
+    wide = TableSpec(
+        source.choice((16, 48, 160)),
+        source.choice(optimizers),
+        max_rows=1000,
+        expire_after_steps=source.choice((0, 2, 5)),
+        buckets=source.choice((2, 8, 8)),
+    )
+    narrow = TableSpec(
+        3, source.choice(optimizers), 20, admit_after=2, expire_after_steps=4, buckets=source.choice((1, 2))
+    )
+    return wide.named("wide"), narrow.named("narrow")
+
+
+class TableRun:
+    def __init__(self, seed: int, tables: Sequence[TableSpec], parts: int, counts: Counter[str]) -> None:
+        self.tables = tables
+        self._seed = seed
+        self._parts = [[ReferenceTable(table, table.part(part, parts)) for table in tables] for part in range(parts)]
+        for references in self._parts:
+            for reference in references:
+                reference.counts = counts
+        self._given: dict[tuple[int, int], list[Given]] = {}
+        self._expected: dict[tuple[int, int, int], Array] = {}
+
+    def version_of(self, part: int) -> int:
+        return len(self._parts[part][0].versions) - 1
+
+    def given(self, rank: int, step: int) -> list[Given]:
+        """By table. Now and then a rank has no gradient for a table, or no keys."""
+        if (rank, step) not in self._given:
+            source = np.random.default_rng((self._seed, 11, rank, step))
+            self._given[rank, step] = [self._draw(source, position, step) for position in range(len(self.tables))]
+        return self._given[rank, step]
+
+    def _draw(self, source: np.random.Generator, position: int, step: int) -> Given:
+        if source.random() < 0.1:
+            return None
+        keys = source.choice(KEYS, source.choice((0, 5, 40, 40, 150)))
+        found = distinct(keys)
+        rows = found.expand(self.rows(position, found.hashes, step))
+        return keys, rows + source.standard_normal(rows.shape, np.float32)
+
+    def rows(self, position: int, hashes: Hashes, version: int) -> Array:
+        """Of ascending hashes, at a version that all their parts have."""
+        found = [np.empty((0, self.tables[position].dim), np.float32)]
+        for part, references in enumerate(self._parts):
+            reference = references[position]
+            if len(share := hashes[cut(reference.spec, hashes, reference.buckets)]):
+                if version > self.version_of(part):
+                    raise Violated(f"version {version} of part {part} was seen before any replica had it")
+                if (part, position, version) not in self._expected:
+                    self._expected[part, position, version] = reference.rows(HASHES, version)
+                found.append(self._expected[part, position, version][HASHES.searchsorted(share)])
+        return np.concatenate(found)
+
+    def squares(self, step: int, ranks: Sequence[int]) -> list[float]:
+        """The squared norm of each bucket of the mean gradient."""
+        squares = []
+        for position, table in enumerate(self.tables):
+            whole = ReferenceTable(table)
+            sums = whole.sums([self.given(rank, step)[position] for rank in ranks])
+            for bucket in sorted(set(map(whole.bucket_of, sums))):
+                rows = [row for hash_, row in sums.items() if whole.bucket_of(hash_) == bucket]
+                norm = norm_of(np.concatenate(rows)) / len(ranks)
+                squares.append(norm * norm)
+        return squares
+
+    def advance(self, part: int, ranks: Sequence[int], divisor: float, rates: Sequence[float | None]) -> None:
+        """The part's next step. A skipped step has no `ranks`."""
+        step = self.version_of(part)
+        for position, (reference, rate) in enumerate(zip(self._parts[part], rates, strict=True)):
+            reference.step([self.given(rank, step)[position] for rank in ranks], divisor, rate)
+
+    def check(self, shard: TableShard, who: str) -> None:
+        """A replica's stores hold exactly the rows of its part's version, and those of the version before."""
+        part, version = shard.info.create.part, shard.published[-1].version
+        for position, (store, reference) in enumerate(zip(shard.stores, self._parts[part], strict=True)):
+            what = f"{who}: part {part} of table {store.spec.name!r} at version {version}"
+            if store.step != version:
+                raise Violated(f"{what} has rows of step {store.step} (T2 whole-steps)")
+            if store.counters.rows != len(reference.versions[version]):
+                raise Violated(f"{what} has {store.counters.rows} rows, not {len(reference.versions[version])}")
+            hashes = HASHES[cut(store.spec, HASHES, store.buckets)]
+            for kept in range(max(0, version - 1), version + 1):
+                if store.lookup(hashes, kept)[1].tobytes() != self.rows(position, hashes, kept).tobytes():
+                    raise Violated(f"{what}: the rows of version {kept} differ from the reference run's")

@@ -1,0 +1,171 @@
+"""The whole system under faults while ranks train a model with tables.
+
+A seed adds tables to one of the other kinds of run: fixed ranks with changing rates and pins, moving replicas, elastic
+ranks, or the recipe with clipping, held steps and tracked state. Every replica's rows are compared with the reference
+run after each entry and each restored snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from paramserver.consensus.core.interface import Entry, GroupId, NodeId, Payload
+from paramserver.consensus.runtime.interface import GroupListener, Outcome, StateMachine
+from paramserver.consensus.simulation.case import Case
+from paramserver.consensus.simulation.cluster import Cluster
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.report import Report
+from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.lab.simulation.recipe import RecipeLoad
+from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
+from paramserver.lab.simulation.table_clients import RecipeTableWorker, TableChanger, TableWorker
+from paramserver.lab.simulation.table_run import TableRun, draw_tables
+from paramserver.server.shard.commands import UpdateBlock
+from paramserver.server.shard.kinds import decode
+from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.results import Rejected, RejectReason, Result, Stored, Updated
+from paramserver.server.table.commands import UpdateRows
+from paramserver.server.table.shard import TableShard
+from paramserver.wire.frames import PushKind
+from paramserver.wire.spec import Mode, float32
+
+CHANGING, RESHAPED, ELASTIC, RECIPE = "changing", "reshaped", "elastic", "recipe"
+VARIANTS = (CHANGING, RECIPE, ELASTIC, CHANGING, RECIPE, RESHAPED)
+AMBUSH_PROBABILITY = 0.04
+
+
+class TableLoad(SystemLoad):
+    changer = TableChanger
+    tables: TableRun
+
+    def _new_worker(self, rank: int) -> TableWorker:
+        return TableWorker(self, rank)
+
+    def begin(self, cluster: Cluster) -> None:
+        self._ambushes = stream(self._seed, "ambushes between pieces")
+        tables = draw_tables(stream(self._seed, "tables"))
+        self.training.spec = self.training.layout.spec = replace(self.training.spec, tables=tables)
+        self.tables = TableRun(self._seed, tables, len(cluster.groups) - 1, cluster.counts)
+        super().begin(cluster)
+
+    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
+        machine, listener = super().machine(node, group)
+        if isinstance(machine, ShardMachine):
+            self._watch_rows(node, machine)
+            self._ambush_between_pieces(node, group)
+        return machine, listener
+
+    def _watch_rows(self, node: NodeId, machine: ShardMachine) -> None:
+        apply, restore = machine.apply, machine.restore
+
+        def shards() -> list[TableShard]:
+            return [one for one in machine.shards.values() if isinstance(one, TableShard)]
+
+        def checked_apply(entry: Entry) -> Result:
+            command, counts = decode(entry.payload), self.cluster.counts
+            kept = [(one.update_id, one.piece) for shard in shards() for one in shard._pieces.values()]
+            result = apply(entry)
+            if not isinstance(command, UpdateBlock) or command.block < self.training.layout.blocks:
+                return result
+            if isinstance(result, Rejected) and result.reason is RejectReason.HELD:
+                counts["updates of rows held"] += 1
+            if isinstance(result, Stored | Updated):
+                (shard,) = shards()
+                if isinstance(command, UpdateRows):
+                    counts["pieces repeated"] += (command.update_id, command.piece) in kept
+                    counts["pieces discarded"] += sum(update != command.update_id for update, _ in kept)
+                if isinstance(result, Stored):
+                    counts["pieces kept"] += 1
+                else:
+                    self._follow(command, shard.info.create.part)
+                self.tables.check(shard, f"node {node}")
+            return result
+
+        def checked_restore(chunks: Iterator[memoryview]) -> None:
+            restore(chunks)
+            for shard in shards():
+                self.tables.check(shard, f"node {node}, from a snapshot")
+                self.cluster.counts["snapshots restored with rows"] += any(one.counters.rows for one in shard.stores)
+                self.cluster.counts["snapshots restored with pieces"] += bool(shard._pieces)
+
+        machine.apply, machine.restore = checked_apply, checked_restore  # type: ignore[method-assign]
+
+    def _follow(self, command: UpdateBlock, part: int) -> None:
+        """A replica has applied the update. If it is the first, the reference run takes the step too."""
+        if command.step > self.tables.version_of(part):
+            raise Violated(f"part {part} took step {command.step} before the step before")
+        if command.step == self.tables.version_of(part):
+            ranks = [rank for rank in range(command.contributors.bit_length()) if command.contributors >> rank & 1]
+            skipped, factor, rate = self._decisions(command, ranks)
+            first = (self.training.spec.param_groups or (self.training.spec.optimizer,))[0].learning_rate
+            own = [table.optimizer.learning_rate for table in self.tables.tables]
+            rates = [None if rate is None else float32(one * (rate / first)) for one in own]
+            self.tables.advance(part, () if skipped else ranks, len(ranks) * factor, rates)
+            self.cluster.counts["parts skipped" if skipped else "parts clipped" if factor > 1 else "parts updated"] += 1
+
+    def _decisions(self, command: UpdateBlock, ranks: Sequence[int]) -> tuple[bool, float, float | None]:
+        """Whether the step is skipped, by which factor it is clipped, and the model's rate if it was changed."""
+        course = self.course(command.model)
+        skipped = any(course.training.kind(rank, command.step, 0) is PushKind.SKIP for rank in ranks)
+        return skipped, 1.0, course.rate_at(command.step)
+
+    def _ambush_between_pieces(self, node: NodeId, group: GroupId) -> None:
+        """Sometimes the leader is killed before it has proposed all pieces of an update, and sometimes a rank too."""
+        cluster, source, host, server = self.cluster, self._ambushes, self.cluster.nodes[node], self._server(node)
+        leader = server.shards[group]
+        propose, delayed = leader.propose, list[Callable[[], None]]()
+
+        def propose_slowly(payload: Payload, crc: int, done: Callable[[Outcome], None]) -> None:
+            command = decode(payload)
+            later_piece = isinstance(command, UpdateRows) and command.piece > 0
+            if not later_piece or self._healed or source.random() > AMBUSH_PROBABILITY:
+                propose(payload, crc, done)
+                return
+            delayed.append(partial(propose, payload, crc, done))
+            host.later(source.randrange(5, 100) * MS, "", strike)
+
+        def strike() -> None:
+            if self._healed:
+                with server.loop.running():
+                    delayed.pop()()
+                return
+            host.kill("killed between two pieces")
+            cluster.scheduler.after(source.randrange(20, 300) * MS, lambda: None if self._healed else host.start())
+            if source.random() < 0.3:
+                self.kill(source.choice(self._workers), 10)
+
+        vars(leader).update(propose=propose_slowly)
+
+
+class RecipeTableLoad(TableLoad, RecipeLoad):
+    def _new_worker(self, rank: int) -> RecipeTableWorker:
+        return RecipeTableWorker(self, rank, self._script)
+
+    def begin(self, cluster: Cluster) -> None:
+        super().begin(cluster)
+        self._recipe.other_squares = self.tables.squares
+
+    def _decisions(self, command: UpdateBlock, ranks: Sequence[int]) -> tuple[bool, float, float | None]:
+        skipped, factor = self._recipe.decisions(command)
+        return skipped, factor, self._recipe.plan(command.step).groups[0].learning_rate
+
+
+def variant_of(seed: int) -> str:
+    return VARIANTS[seed % len(VARIANTS)]
+
+
+def draw_tables_case(seed: int, *, nodes: int | None = None) -> Case:
+    """Replicas move only if there is a spare node."""
+    return draw_system_case(seed, nodes=max(2, nodes or 4) if variant_of(seed) == RESHAPED else nodes)
+
+
+def run_tables_case(case: Case) -> Report:
+    """The same case gives the same report, trace hash included."""
+    variant, seed, load_ms = variant_of(case.seed), case.seed, case.options.load_ms
+    if variant == RECIPE:
+        return run_load(case, RecipeTableLoad(seed=seed, load_ms=load_ms))
+    mode = Mode.ELASTIC if variant == ELASTIC else Mode.FIXED
+    load = TableLoad(seed=seed, load_ms=load_ms, mode=mode, changing=variant == CHANGING, reshaped=variant == RESHAPED)
+    return run_load(case, load, spare=variant == RESHAPED)

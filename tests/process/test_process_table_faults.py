@@ -1,0 +1,113 @@
+"""Tables on real processes that are killed, wiped and upgraded."""
+
+from __future__ import annotations
+
+import sys
+import tarfile
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver import errors
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.processes import Child
+from tests.process import table_training
+from tests.process.small import SMALL
+from tests.process.step_gate import StepGate
+from tests.process.table_training import KEYS, NAME, STEPS, train
+from tests.process.test_process_param_groups import COMPAT, GRADIENTS, plain
+from tests.process.test_process_upgrade import CALM
+
+OFTEN = ("--snapshot-log-bytes-min", "300000", "--snapshot-log-bytes-max", "300000")
+
+
+def result(client):
+    model = client.model(NAME)
+    return model.pull(version=STEPS).digest(), model.tables["ids"].lookup(KEYS, version=STEPS).tobytes()
+
+
+@pytest.mark.timeout(600)
+def test_faults_and_the_number_of_groups_change_no_bit(tmp_path):
+    alone = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "1"))
+    with Cluster(1, options=alone) as cluster, paramserver.connect(cluster.endpoints, timeout=200) as client:
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(train, [client] * 2, (0, 1)))
+        expected = result(client)
+
+    options = ServerOptions(flags=(*SMALL.flags, *CALM, *OFTEN, "--groups", "3"))
+    with Cluster(folder=tmp_path, options=options) as cluster:
+        gate = StepGate(tmp_path)
+
+        def start(rank):
+            words = [cluster.endpoints, str(rank), str(tmp_path / f"session-{rank}")]
+            return cluster.start_child(
+                f"rank {rank}", gate.command([sys.executable, "-m", table_training.__name__, *words])
+            )
+
+        workers = [start(0), start(1)]
+        cluster.wait_for(lambda: gate.arrived() == 2, "both ranks", 200)
+        with paramserver.connect(cluster.endpoints, timeout=200) as client:
+            table = client.model(NAME).tables["ids"]
+
+            def while_training(first, until):
+                gate.allow(until)
+                table.lookup(KEYS[:100], min_version=first)
+
+            def needs_snapshots():
+                return all(group.first_index > 1 for group in cluster.status(1, timeout_s=60).groups if group.group)
+
+            # Deleting a large model releases the log, so that a new replica cannot catch up from the log alone.
+            ballast = {"w": np.zeros(5 << 20, np.float32)}
+            client.model("ballast", ballast, optimizer=paramserver.sgd(1.0), initial=ballast)
+            client.delete("ballast")
+            cluster.wait_for(needs_snapshots, "the logs to be released", 200)
+            leader = cluster.leader_of(1)
+            while_training(1, 6)
+            cluster.kill(leader)
+            while_training(7, 12)
+            workers[1].kill()
+            workers[1] = start(1)
+            place = f"{leader}={cluster.join(leader)}"  # it has an empty disk
+            while_training(13, 18)
+            replaced = cluster.command("node", "replace", str(leader), place, timeout_s=200)
+            assert replaced.returncode == 0, replaced.stdout + replaced.stderr
+            other = next(node for node in cluster.servers if node != leader)
+            cluster.kill(other)  # from here on, no step commits without the wiped node
+            gate.allow(STEPS)
+            assert [worker.wait(200) for worker in workers] == [0, 0]
+            assert result(client) == expected
+            cluster.start_server(other)  # from its own snapshot and log
+            cluster.kill(next(node for node in cluster.servers if node not in (leader, other)))
+            assert result(client) == expected
+            for node in (leader, other):
+                assert not cluster.status(node, timeout_s=60).counters.get("digests_unequal")
+
+
+@pytest.mark.timeout(600)
+def test_tables_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
+    with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
+        stored.extractall(tmp_path / "release", filter="data")
+    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
+    tables = {"ids": paramserver.table(2, paramserver.sgd(1.0), max_rows=10, init_scale=0.0)}
+    with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
+        with paramserver.connect(cluster.endpoints, timeout=200) as client:
+            model = plain(client, "old")
+            for node in cluster.servers:
+                model.push_pull(GRADIENTS).result()
+                with pytest.raises(errors.FailedPrecondition, match=r"tables.*older version"):
+                    client.model("new", tables=tables, rank=0)
+                replaced = cluster.servers[node]
+                assert replaced.terminate(60) == 0
+                cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
+                cluster.start_server(node)
+                assert cluster.command("health", "--wait", "100", timeout_s=200).returncode == 0
+            new = client.model("new", tables=tables, rank=0)
+            new.push(rows={"ids": ([5], np.ones((1, 2)))}).result()
+            assert new.tables["ids"].lookup([5]).tolist() == [[-1, -1]]
+        script = "import paramserver, sys; paramserver.connect(sys.argv[1]).model('new')"
+        old = cluster.start_child("old client", [sys.executable, "-c", script, cluster.endpoints], older)
+        assert old.wait(200) == 1
+        assert "optimizer: expected one of" in old.last_words() + old.output()
