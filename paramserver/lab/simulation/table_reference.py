@@ -59,7 +59,7 @@ class ReferenceTable:
     def step(self, by_rank: Sequence[Given], divisor: float = 1.0, rate: float | None = None) -> None:
         """Add a version. If no rank gives anything, rows only expire."""
         spec, step, rows = self.spec, len(self.versions) - 1, dict(self.versions[-1])
-        if any(given is not None for given in by_rank):
+        if trained := any(given is not None for given in by_rank):
             rule = rule_of(spec.optimizer, self._updates, divisor, rate)
             self._updates += 1
             occurrences = Counter(one for given in by_rank if given is not None for one in hashed(given[0]).tolist())
@@ -70,7 +70,7 @@ class ReferenceTable:
         for hash_, (_, last) in list(rows.items()):
             if spec.expire_after_steps and step - last >= spec.expire_after_steps:
                 del rows[hash_]
-                self.counts["rows evicted"] += 1
+                self.counts["rows evicted" if trained else "rows evicted without an update"] += 1
         self.versions.append(rows)
 
     def _admitted(self, hash_: int, occurrences: int, rows: dict[int, tuple[Array, int]]) -> Array | None:

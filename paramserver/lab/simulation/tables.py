@@ -23,6 +23,7 @@ from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_
 from paramserver.lab.simulation.table_clients import RecipeTableWorker, TableChanger, TableWorker
 from paramserver.lab.simulation.table_run import TableRun, draw_tables
 from paramserver.server.shard.commands import UpdateBlock
+from paramserver.server.shard.errors import SnapshotDamaged
 from paramserver.server.shard.kinds import decode
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Rejected, RejectReason, Result, Stored, Updated
@@ -33,7 +34,7 @@ from paramserver.wire.spec import Mode, float32
 
 CHANGING, RESHAPED, ELASTIC, RECIPE = "changing", "reshaped", "elastic", "recipe"
 VARIANTS = (CHANGING, RECIPE, ELASTIC, CHANGING, RECIPE, RESHAPED)
-AMBUSH_PROBABILITY = 0.04
+AMBUSH_PROBABILITY = 0.2
 
 
 class TableLoad(SystemLoad):
@@ -58,7 +59,7 @@ class TableLoad(SystemLoad):
         return machine, listener
 
     def _watch_rows(self, node: NodeId, machine: ShardMachine) -> None:
-        apply, restore = machine.apply, machine.restore
+        apply, restore, snapshot = machine.apply, machine.restore, machine.snapshot
 
         def shards() -> list[TableShard]:
             return [one for one in machine.shards.values() if isinstance(one, TableShard)]
@@ -88,9 +89,29 @@ class TableLoad(SystemLoad):
             for shard in shards():
                 self.tables.check(shard, f"node {node}, from a snapshot")
                 self.cluster.counts["snapshots restored with rows"] += any(one.counters.rows for one in shard.stores)
-                self.cluster.counts["snapshots restored with pieces"] += bool(shard._pieces)
 
-        machine.apply, machine.restore = checked_apply, checked_restore  # type: ignore[method-assign]
+        def checked_snapshot() -> Iterator[Payload]:
+            """Few snapshots are ever restored, so each one is restored into a spare machine."""
+            versions = [shard.published[-1].version for shard in shards()]
+            return read_back(snapshot(), versions)
+
+        def read_back(chunks: Iterator[Payload], versions: list[int]) -> Iterator[Payload]:
+            written, spare = [], ShardMachine(machine.group)
+            for chunk in chunks:
+                written.append(memoryview(bytes(chunk)))
+                yield chunk
+            try:
+                spare.restore(iter(written))
+            except SnapshotDamaged as error:
+                raise Violated(f"node {node} wrote a snapshot that cannot be restored: {error}") from None
+            for shard in spare.shards.values():
+                if isinstance(shard, TableShard):
+                    self.tables.check(shard, f"a snapshot of node {node}")
+                    self.cluster.counts["snapshots with pieces"] += bool(shard._pieces)
+            overtaken = versions != [shard.published[-1].version for shard in shards()]
+            self.cluster.counts["snapshots of rows that changed meanwhile"] += overtaken
+
+        vars(machine).update(apply=checked_apply, restore=checked_restore, snapshot=checked_snapshot)
 
     def _follow(self, command: UpdateBlock, part: int) -> None:
         """A replica has applied the update. If it is the first, the reference run takes the step too."""

@@ -1,0 +1,24 @@
+"""A part returns its newest rows whatever version is asked for, so a lookup mixes parts before and after a step."""
+
+from collections.abc import Sequence
+
+import pytest
+
+from paramserver.server.table.shard import TableShard
+from paramserver.wire.layout import Flat
+from paramserver.wire.tables.keys import Hashes
+
+NAME = "lookup_sees_half_a_step"
+HAZARD = "37: a lookup has some rows before a step and some after it (T3)"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_tables.py::test_a_restarted_rank_looks_up_the_rows_before_a_step_that_some_parts_have",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    lookup = TableShard.lookup
+
+    def newest(self: TableShard, hashes: Sequence[Hashes], _version: int) -> Flat | None:
+        return lookup(self, hashes, self.stores[0].step)
+
+    monkeypatch.setattr(TableShard, "lookup", newest)

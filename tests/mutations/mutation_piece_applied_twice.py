@@ -1,0 +1,42 @@
+"""A piece of an update of rows that is in the log twice is added to itself."""
+
+import numpy as np
+import pytest
+
+from paramserver.server.shard.commands import UpdateBlock
+from paramserver.server.shard.state import Published
+from paramserver.server.table.commands import UpdateRows
+from paramserver.server.table.shard import TableShard
+from paramserver.wire.table_frames import unpack
+
+NAME = "piece_applied_twice"
+HAZARD = "31: a piece of a table's update that a new leader logs again is applied twice (T2)"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_tables.py::test_a_piece_that_a_new_leader_logs_again_counts_once",
+    "tests/unit/shard/test_shard_tables.py::test_pieces_count_once_in_any_order_and_show_only_together",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    update, apply_rows = TableShard.update, TableShard.apply_rows
+    repeated: dict[TableShard, UpdateRows] = {}
+
+    def remember_repeats(self: TableShard, index: int, command: UpdateBlock) -> Published:
+        if isinstance(command, UpdateRows) and command.piece in self._pieces:
+            repeated[self] = command
+        return update(self, index, command)
+
+    def add_repeats(self: TableShard, command: UpdateRows, rows: memoryview) -> None:
+        again = repeated.pop(self, None)
+        if again is not None and again.update_id == command.update_id:
+            copy = np.array(rows)
+            batches = unpack(self.info.create.spec.tables, self._buckets, copy.data)
+            start = copy.ctypes.data + again.piece * self.info.create.spec.block_bytes
+            for flat in (batch.gradients.reshape(-1) for batch in batches if batch is not None):
+                first = (start - flat.ctypes.data) // 4
+                flat[max(first, 0) : max(first + len(again.rows) // 4, 0)] *= 2
+            rows = copy.data
+        apply_rows(self, command, rows)
+
+    monkeypatch.setattr(TableShard, "update", remember_repeats)
+    monkeypatch.setattr(TableShard, "apply_rows", add_repeats)

@@ -1,0 +1,16 @@
+"""A view does not save rows before a step changes them, so a snapshot has rows from before and after that step."""
+
+import pytest
+
+from paramserver.server.rows.views import View
+
+NAME = "snapshot_mixes_two_steps"
+HAZARD = "37: a snapshot has some rows of one step and some of a later one (T2)"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_tables.py::test_a_snapshot_that_is_written_during_training_has_one_step",
+    "tests/unit/shard/test_shard_tables.py::test_a_snapshot_shows_its_step_while_training_continues",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(View, "keep", lambda *_, **__: None)
