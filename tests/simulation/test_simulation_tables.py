@@ -1,0 +1,75 @@
+"""Training with tables on simulated clusters under faults.
+
+Every run checks T1 to T4, and compares each replica, snapshot and lookup with a reference. A test starts at a seed that
+reaches its case. If a change to the product moves that seed away from the case, the test continues with the next ones.
+"""
+
+from functools import cache
+
+import pytest
+
+from paramserver.consensus.simulation.report import Report
+from paramserver.lab.simulation.campaign import TABLES, run_one
+
+SEEDS_MAX = 60
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@cache
+def run(seed: int) -> Report:
+    return run_one(seed, kind=TABLES)
+
+
+def reach(case: str, first_seed: int) -> None:
+    for seed in range(first_seed, first_seed + SEEDS_MAX):
+        report = run(seed)
+        report.raise_if_failed()
+        if report.counts.get(case):
+            return
+    pytest.fail(f"no seed has {case}")
+
+
+def test_a_piece_that_a_new_leader_logs_again_counts_once() -> None:
+    reach("pieces repeated", 4)
+
+
+def test_pieces_of_an_earlier_view_are_discarded() -> None:
+    reach("pieces discarded", 1)
+
+
+def test_a_restarted_rank_looks_up_the_rows_before_a_step_that_some_parts_have() -> None:
+    reach("lookups of the version before", 4)
+
+
+def test_a_snapshot_that_is_written_during_training_has_one_step() -> None:
+    reach("snapshots of rows that changed meanwhile", 11)
+
+
+def test_a_replica_continues_from_a_snapshot() -> None:
+    reach("snapshots restored with rows", 11)
+
+
+def test_rows_expire_in_steps_that_do_not_update_their_table() -> None:
+    reach("rows evicted without an update", 4)
+
+
+def test_rows_are_clipped_by_the_norm_of_the_whole_step() -> None:
+    reach("parts clipped", 1)
+
+
+def test_elastic_ranks_train_tables() -> None:
+    reach("parts updated", 2)
+
+
+def test_the_same_seed_gives_the_same_run() -> None:
+    assert run_one(1, kind=TABLES).trace_hash == run(1).trace_hash
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_many_seeds() -> None:
+    for seed in range(120):
+        run(seed).raise_if_failed()
+    for case in ("updates of rows held", "lookups of an old pinned version", "snapshots with pieces", "parts skipped"):
+        reach(case, 0)
