@@ -66,7 +66,7 @@ class TableLoad(SystemLoad):
 
         def checked_apply(entry: Entry) -> Result:
             command, counts = decode(entry.payload), self.cluster.counts
-            kept = [(one.update_id, one.piece) for shard in shards() for one in shard._pieces.values()]
+            kept = [(one.update_id, one.piece) for shard in shards() for one in shard._kept_pieces()]
             result = apply(entry)
             if not isinstance(command, UpdateBlock) or command.block < self.training.layout.blocks:
                 return result
