@@ -40,6 +40,7 @@ KINDS = (
     "recipe",
     "locks",
     "counting",
+    "tables",
 )
 
 

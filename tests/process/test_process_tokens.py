@@ -178,6 +178,26 @@ def test_a_reader_pulls_and_a_worker_trains_the_models_it_names(cluster: Cluster
             client.model("run1_a").pull()
 
 
+def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> None:
+    keys, tables = np.arange(20_000), {"ids": paramserver.table(8, paramserver.sgd(1.0), max_rows=30_000)}
+    rows = {"ids": (keys, np.ones((len(keys), 8), np.float32))}
+    with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="rows*")) as client:
+        client.model("rows", tables=tables, rank=0, initial_rows=rows).push(rows=rows).result()
+        found, cluster_id = client.describe("rows"), bytes.fromhex(client.cluster)
+    with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "reader")) as client:
+        assert not client.model("rows").tables["ids"].lookup(keys, version=1).any()
+    shown = certificates_of(made(cluster, folder, "worker", models="theirs*"))
+    caught_up(cluster)
+    lookup = pb.LookupRequest(cluster=cluster_id, group=1, model=found.model, min_version=0)
+    load = pb.LoadRowsRequest(cluster=cluster_id, group=1, load=pb.LoadRows(model=found.model))
+    with open_channel(cluster.addresses[1], (), shown) as channel:
+        for method, request in (("Lookup", lookup), ("LoadRows", load)):
+            call: Any = channel.unary_stream(f"/paramserver.v1.Data/{method}")
+            with pytest.raises(grpc.RpcError) as error:
+                next(call(request.SerializeToString(), timeout=60))
+            assert error.value.code() is grpc.StatusCode.PERMISSION_DENIED
+
+
 def test_a_token_for_a_name_covers_its_internal_models_and_no_others(
     cluster: Cluster, folder: Path, tmp_path: Path
 ) -> None:

@@ -58,8 +58,8 @@ def to_error(refusal: Refusal) -> errors.ParameterServerError:
             )
         case Reason.INVALID if refusal.field == "optimizer" and refusal.received == "none of them":
             return errors.FailedPrecondition(
-                "the model needs parameter groups, which a server does not support: it runs an older version",
-                "upgrade all servers; until then use one of paramserver's optimizers without groups or max_grad_norm",
+                "the model needs parameter groups or tables, which a server lacks: it runs an older version",
+                "upgrade all servers; until then use paramserver's optimizers without groups, max_grad_norm or tables",
             )
         case Reason.INVALID if refusal.field == "mode" and refusal.received in _NEWER_MODES:
             return errors.FailedPrecondition(

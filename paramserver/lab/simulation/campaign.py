@@ -26,6 +26,7 @@ import paramserver.lab.simulation.counting as counting
 import paramserver.lab.simulation.locks as locks
 import paramserver.lab.simulation.recipe as recipe
 import paramserver.lab.simulation.system as system
+import paramserver.lab.simulation.tables as tables
 import paramserver.lab.simulation.training as training
 from paramserver.consensus.core.protocols import PAXOS, RAFT
 from paramserver.consensus.simulation.case import Case
@@ -37,7 +38,8 @@ from paramserver.wire.spec import Mode
 LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "training", "system", "reshaped", "keeping"
 LOCKS = "locks"
 ELASTIC, ROUNDS, RECIPE, COUNTING = "elastic", "rounds", "recipe", "counting"
-KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING)
+TABLES = "tables"
+KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING, TABLES)
 OF_SIXTEEN = (
     *(LEDGER, CHURN, LEDGER, TRAINING, LEDGER, CHURN, LEDGER, SYSTEM),
     *(LEDGER, CHURN, LEDGER, TRAINING, CHURN, CHURN, KEEPING, RESHAPED),
@@ -62,6 +64,7 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None, protocol: 
         RECIPE: system.draw_system_case,
         LOCKS: system.draw_system_case,
         COUNTING: training.draw_case,
+        TABLES: tables.draw_tables_case,
     }
     case = draw[kind_of(seed, kind)](seed, nodes=nodes)
     return on_paxos(case) if protocol == PAXOS else case
@@ -80,6 +83,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
         RECIPE: recipe.run_recipe_case,
         LOCKS: locks.run_locks_case,
         COUNTING: counting.run_counting_case,
+        TABLES: tables.run_tables_case,
     }
     return run[kind_of(case.seed, kind)](case)
 
