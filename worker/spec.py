@@ -408,6 +408,13 @@ def _tables(tables: Mapping[str, TableSpec] | None) -> tuple[TableSpec, ...]:
     return tuple(table.named(name) for name, table in (tables or {}).items())
 
 
+def check_no_tables(model: ModelSpec, feature: str) -> None:
+    """Raises InvalidArgument if the model has tables, which the feature would leave out."""
+    if model.tables:
+        names = listed((repr(table.name) for table in model.tables), ", ")
+        raise InvalidArgument(f"model {model.name!r} has tables ({names}), and {feature} does not support tables")
+
+
 def _name(name: object) -> str:
     if not isinstance(name, str):
         raise InvalidArgument(f"tensor {name!r}", "expected a string as its name")
