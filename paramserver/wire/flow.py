@@ -31,7 +31,7 @@ SLACK_S = 0.002
 """Added to the round trip, for network cards and kernels that handle packets in batches."""
 SLOW_SAMPLES = 3
 """So many in a row, at less than a third of the usual rate, suggest other traffic."""
-BOOST_MAX = 16
+BOOST_MAX = 32
 """An allowance grows at most this many times to compete with other traffic."""
 WINDOW_BYTES_MAX = 1 << 30
 SAMPLE_BYTES = 32 << 10
@@ -49,7 +49,7 @@ class Window:
         self._allowance = allowance
         self._path_bytes = 0
         self._boost = 1.0
-        self._slow_samples = 0
+        self._samples = self._slow_samples = 0
         self._usual_bytes_per_s = 0.0
         """A running median of the rate."""
 
@@ -69,12 +69,14 @@ class Window:
         usual = self._usual_bytes_per_s or bytes_per_s / 4
         # Other programs' traffic may fill the queue. A fixed allowance would then get almost none of the link.
         self._slow_samples = self._slow_samples + 1 if bytes_per_s < usual / 3 else 0
-        if self._slow_samples >= SLOW_SAMPLES or (self._boost > 1 and bytes_per_s < usual / 2):
+        if self._slow_samples >= SLOW_SAMPLES or (self._boost > 1 and bytes_per_s < usual / 1.5):
             self._boost = min(2 * self._boost, BOOST_MAX)
         else:
-            self._boost = max(0.8 * self._boost, 1)
+            self._boost = max(0.9 * self._boost, 1)
+        self._samples += 1
         if self._boost in (1, BOOST_MAX):  # Either nothing competes, or competing does not help: the link is slower.
-            usual *= 1.1 if bytes_per_s > usual else 1 / 1.1
+            change = 1.1 if self._samples < 32 or self._boost == BOOST_MAX else 1.02
+            usual *= change if bytes_per_s > usual else 1 / change
         self._usual_bytes_per_s = usual
 
 
