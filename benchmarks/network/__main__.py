@@ -1,6 +1,6 @@
 """Measures step time on rate-limited links, compared with gloo's all-reduce and with plain TCP.
 
-Needs root on Linux, iproute2, nftables and PyTorch, and takes about nine minutes. Exits with 2 if something is missing,
+Needs root on Linux, iproute2, nftables and PyTorch, and takes about ten minutes. Exits with 2 if something is missing,
 and with 1 if a worker received wrong weights.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -60,4 +61,5 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # So that the servers' directories are removed.
     sys.exit(main(sys.argv[1:]))

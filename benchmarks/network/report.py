@@ -1,0 +1,105 @@
+"""The tables of docs/benchmarks/network.md, from the stored result. Must not know: how anything is measured."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from statistics import median
+from typing import Any
+
+from benchmarks.common.markdown import grid, sourced
+from benchmarks.common.results import stored
+from benchmarks.network import sizing
+from benchmarks.network.steps import DEFAULT_BLOCKS, GLOO, OURS, TCP, TLS, UNCONTROLLED, Row
+
+Result = dict[str, Any]
+COMPARED = ("4x3", "4x6", "8x8")
+VARIANTS = {OURS: "Standard", TLS: "TLS", DEFAULT_BLOCKS: "Default blocks of 1 MiB", UNCONTROLLED: "No window limits"}
+
+
+def find(result: Result, system: str, workers: int, servers: int | None = None) -> list[Row]:
+    """The system's rows with the machine's own congestion control, by number of servers."""
+    rows = [row for rows in result["parts"].values() for row in rows if row.get("system") == system]
+    rows = [row for row in rows if row["workers"] == workers and servers in (None, row["servers"])]
+    return sorted((row for row in rows if row["congestion"] is None), key=lambda row: row["servers"])
+
+
+def transfers(row: Row) -> float:
+    return median(row["transfers"])
+
+
+def speed_against_gloo(result: Result, row: Row) -> float:
+    return transfers(find(result, GLOO, row["workers"])[0]) / transfers(row)
+
+
+def _spread(row: Row) -> str:
+    return f"{transfers(row):.2f} ({max(row['transfers']):.2f})"
+
+
+def steps(result: Result) -> str:
+    head = ("Workers, servers", "Mbit/s", "paramserver", "gloo", "Plain TCP", "Speed against gloo", "Share of limit")
+    lines = []
+    for ours in (result["parts"][part][0] for part in COMPARED if part in result["parts"]):
+        workers, servers = ours["workers"], ours["servers"]
+        times = (ours, find(result, GLOO, workers)[0], find(result, TCP, workers, servers)[0])
+        ratios = (speed_against_gloo(result, ours), sizing.limit(workers, servers) / transfers(ours))
+        lines.append((f"{workers}, {servers}", ours["mbit"], *map(_spread, times), *(f"{one:.2f}" for one in ratios)))
+    return sourced(grid(head, lines), result)
+
+
+def variants(result: Result) -> str:
+    head = ("Workers, servers", "Variant", "Steps", "Step time", "Relative speed", "Leader changes")
+    rows = [
+        row for part in (*COMPARED, "variants") for row in result["parts"].get(part, ()) if row["system"] in VARIANTS
+    ]
+    lines = []
+    for row in sorted(rows, key=lambda row: (row["workers"], row["servers"])):
+        standard = find(result, OURS, row["workers"], row["servers"])[0]
+        name = f"Hosts use {row['congestion'].upper()}" if row["congestion"] else VARIANTS[row["system"]]
+        figures = (len(row["transfers"]), _spread(row), f"{transfers(standard) / transfers(row):.2f}", row["elections"])
+        lines.append((f"{row['workers']}, {row['servers']}", name, *figures))
+    return "\n".join([*grid(head, lines), "", f"Otherwise, the hosts' default is {result['congestion'].upper()}."])
+
+
+def disturbances(result: Result) -> str:
+    head = ("Disturbance", "Step time", "Bystander's step time", "Leader changes", "Peak server memory, MB")
+    keys = ("disturbance", "transfers", "bystander", "elections", "server_peak_mb")
+    return "\n".join(grid(head, ([row.get(key) for key in keys] for row in result["parts"]["disturbances"])))
+
+
+def servers_needed(_: Result) -> str:
+    workers = (2, 4, 8, 16, 32, 64)
+    lines = [
+        ("Servers to beat all-reduce", *(sizing.servers_to_match_ring(one, 16) for one in workers)),
+        ("Servers beyond which little is gained", *(one + 2 for one in workers)),
+    ]
+    return "\n".join(grid(("Workers", *map(str, workers)), lines))
+
+
+def large(_: Result) -> str:
+    """64 workers and a model of 4 GB."""
+    workers, model_gb, disk_gb_per_s, counts = 64, 4, 0.6, (16, 32, 48, 64)
+    blocks = model_gb * 1e9 / (2 << 20)
+    # That figure is of one server among three, per GB that all three exchange with the workers.
+    gil_s_per_gb = 3 * stored("push_pull-stalls")["rows"][0]["interpreter_held_s_per_gb"]
+    lines = []
+    for gbit in (25, 100):
+        transfer_s = model_gb * 8 / gbit
+        ours = [sizing.expected(workers, servers, blocks) * transfer_s for servers in counts]
+        lines.append((f"Links of {gbit} Gbit/s", *ours, sizing.HEADERS * sizing.ring_limit(workers) * transfer_s))
+    disk = [sizing.DISK_WRITES * model_gb / servers / disk_gb_per_s for servers in counts]
+    cpu = [2 * workers * model_gb / servers * gil_s_per_gb for servers in counts]
+    lines += [("Disks that sync 600 MB/s", *disk, None), ("Server CPU (the GIL)", *cpu, None)]
+    head = ("Seconds per step, by limit", *(f"{servers} servers" for servers in counts), "Ring all-reduce")
+    table = grid(head, ([name, *(one and f"{one:.2f}" for one in times)] for name, *times in lines))
+    even_gbit = sizing.HEADERS * sizing.ring_limit(workers) * model_gb * 8 / cpu[-1]
+    summary = f"With 64 servers, the CPU limit equals all-reduce's time on links of {even_gbit:.0f} Gbit/s."
+    return "\n".join([*table, "", summary])
+
+
+BLOCKS: dict[str, Callable[[Result], str]] = {
+    "steps": steps,
+    "variants": variants,
+    "disturbances": disturbances,
+    "servers": servers_needed,
+    "large": large,
+}

@@ -1,0 +1,29 @@
+"""The arithmetic of a step's time, in model transfers. Must not know: measurements."""
+
+from __future__ import annotations
+
+HEADERS = 1.07
+"""What paced plain TCP takes, as a multiple of its payload's time."""
+DISK_WRITES = 3 * 1.2
+"""Bytes written per model byte and step: the log and snapshots of three replicas."""
+
+
+def limit(workers: int, servers: int) -> float:
+    """A worker sends the model once. A server exchanges its shard with every worker and two followers."""
+    return max(1, (workers + 2) / servers)
+
+
+def ring_limit(workers: int) -> float:
+    return 2 * (workers - 1) / workers
+
+
+def expected(workers: int, servers: int, blocks: float) -> float:
+    """The limit, with packet headers and the time to fill the pipeline. `blocks`: of the whole model."""
+    per_server = blocks / servers
+    return HEADERS * max((workers + 2) / servers * (1 + 1.5 / per_server), 1 + 3 / per_server)
+
+
+def servers_to_match_ring(workers: int, blocks_per_server: int) -> int | None:
+    """The fewest servers with which a step is faster than ring all-reduce. None if no number suffices."""
+    ring = HEADERS * ring_limit(workers)
+    return next((s for s in range(3, workers + 3) if expected(workers, s, blocks_per_server * s) < ring), None)
