@@ -17,6 +17,8 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 from benchmarks.commits import report as commits
 from benchmarks.common.results import ROOT, stored
 from benchmarks.faults import report as faults
+from benchmarks.network import report as links
+from benchmarks.network import sizing
 from benchmarks.pushpull import report as push_pull
 
 OURS, OTHER = "#1f6fb2", "#9aa3ab"
@@ -126,7 +128,27 @@ def scaling() -> Figure:
     return figure
 
 
-CHARTS: tuple[Callable[[], Figure], ...] = (overview, failover, commit, throughput, scaling)
+def network() -> Figure:
+    result = stored("network")
+    figure, (axes,) = _figure(1, 1, 4.4, "Step time on rate-limited links: 4 workers, 3 replicas, fsync")
+    ours = {row["servers"]: links.transfers(row) for row in links.find(result, links.OURS, 4)}
+    axes.plot(list(ours), list(ours.values()), "o", color=OURS, markersize=8, label="paramserver, measured")
+    for point in ours.items():
+        axes.annotate(f"{point[1]:.2f}", point, (4, 7), textcoords="offset points", color=OURS)
+    gloo = links.transfers(links.find(result, links.GLOO, 4)[0])
+    axes.axhline(gloo, color="black", label=f"gloo all-reduce ({gloo:.2f})")
+    counts = range(min(ours), max(ours) + 1)
+    first = links.find(result, links.OURS, 4)[0]
+    blocks = (first["model_mb"] << 20) / first["block_bytes"]
+    axes.plot(counts, [sizing.expected(4, one, blocks) for one in counts], ":", color=OURS, label="sizing formula")
+    axes.plot(counts, [sizing.limit(4, one) for one in counts], "--", color=OTHER, label="limit")
+    axes.set(xlabel="servers", ylabel="model transfers per step (lower is better)", xticks=counts)
+    axes.set_ylim(0, 1.12 * max(ours.values()))
+    axes.legend(loc="lower left")
+    return figure
+
+
+CHARTS: tuple[Callable[[], Figure], ...] = (overview, failover, commit, throughput, scaling, network)
 
 if __name__ == "__main__":
     for draw in CHARTS:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from statistics import median
 
+from benchmarks.common.results import stored
 from benchmarks.faults import report as faults
+from benchmarks.network import report as network
 from benchmarks.report import Result
 
 
@@ -12,6 +14,8 @@ def headline(recipe: Result, figures: Result) -> str:
     """Throughput compared with DDP, and the cost of a failover."""
     calm, killed = (recipe["rows"]["goodput"]["comparison"][phase]["ratio"] for phase in ("no faults", "with kills"))
     gloo = figures["ratios"]["fp32_64mb_w2_vs_gloo"]
+    links = stored("network")
+    shaped = network.speed_against_gloo(links, network.find(links, network.OURS, 4, 6)[0])
     kills = [one for one in faults.series() if one.fault == faults.KILLED]
     chaos = next(one.stalls_ms for one in kills if one.workload == "chaos")
     stalls = [stall for one in kills for stall in one.stalls_ms]
@@ -20,6 +24,8 @@ def headline(recipe: Result, figures: Result) -> str:
         "times when a worker is killed every 30 s. DDP uses its best checkpoint interval in each case.\n"
         f"- **Communication.** Two workers that only exchange a 64 MB model reach {gloo:.2f} times the throughput of "
         "gloo's all-reduce, which neither replicates nor writes to disk.\n"
+        "- **Slow links.** Where [the network is the limit](docs/benchmarks/network.md), four workers with six servers "
+        f"and 16 blocks per server reach {shaped:.2f} times the speed of gloo's all-reduce.\n"
         f"- **Failover.** Killing the leader stalls a 17,226-parameter model for a median of {median(chaos):.0f} ms, "
         f"and at worst {max(chaos):.0f} ms ({len(chaos)} kills). The worst of all {len(stalls)} kills in "
         f"[{len(kills)} workloads](docs/benchmarks/faults.md), with models of up to 64 MB, is {max(stalls):.0f} ms."

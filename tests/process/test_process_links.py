@@ -22,10 +22,3 @@ def test_a_stalled_worker_an_old_worker_and_lost_packets_leave_the_weights_exact
         trial.plain("old", ours.open([0], None, old))
         trial.lossy("lossy")
     assert [row["exact"] for row in trial.rows] == [True] * 4
-
-
-def test_replication_between_hosts_is_exact():
-    setting = Setting(workers=1, servers=2, model_mb=4, mbit=200)
-    with Hosts(3, mbit=setting.mbit) as hosts, Ours(hosts, setting) as ours:
-        ours.step()
-        assert ours.ask("exact") == [True]

@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from paramserver.lab.hosts import Hosts, unavailable
+from paramserver.server.security.sockets import SocketSecurity
 from paramserver.wire import flow
 from paramserver.wire.flow import LANE_BYTES, REPLICATION_BYTES, Window
 from paramserver.wire.lanes import Lane
@@ -108,5 +109,6 @@ def test_a_long_path_keeps_its_congestion_control_and_has_no_limit(monkeypatch):
 def test_the_environment_turns_it_off(monkeypatch):
     with connected() as (near, _):
         assert flow.controlled(near, LANE_BYTES) is not near
+        assert SocketSecurity(None).bulk(near) is not near
         monkeypatch.setenv(flow.ENVIRONMENT, "off")
         assert flow.controlled(near, LANE_BYTES) is near
