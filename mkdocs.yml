@@ -86,6 +86,7 @@ nav:
           - benchmarks/modes.md
           - benchmarks/diloco.md
           - benchmarks/push-pull.md
+          - benchmarks/network.md
           - benchmarks/commit.md
           - benchmarks/protocols.md
   - Guides:

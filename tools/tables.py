@@ -23,6 +23,7 @@ from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
 from benchmarks.headline import headline
 from benchmarks.modes import report as modes
+from benchmarks.network import report as network
 from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import report as recipe
 from tests.mutations import catalogue
@@ -52,6 +53,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "push-pull-memory": lambda: push_pull.table(stored("push_pull-memory")),
     "push-pull-terms": lambda: push_pull.table(stored("terms")),
     **{f"diloco-{name}": lambda name=name: diloco.block(name, stored("diloco")) for name in diloco.BLOCKS},
+    **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},
     "recipe": lambda: recipe.page(stored("recipe")),
     "modes-throughput": lambda: modes.throughput(stored("modes")),
     "modes-tables": lambda: modes.tables(stored("modes")),
