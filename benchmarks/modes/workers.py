@@ -93,7 +93,7 @@ def _work(servers: str, name: str, rank: int, job: Job) -> int:
     initial, timed_steps = network.initial(job.seed), 0
     with paramserver.connect(servers, timeout=TIMEOUT_S) as client:
         options = {"optimizer": config.optimizer, "mode": MODES[job.mode], "ranks": WORKERS, "initial": initial}
-        model = client.model(name, initial, rank=rank, **options)
+        model = client.model(name, initial, rank=rank, param_groups=[], **options)
         weights = model.pull()
         _barriers[0].wait(TIMEOUT_S)
         start = time.monotonic() + WARM_UP_S
@@ -104,8 +104,9 @@ def _work(servers: str, name: str, rank: int, job: Job) -> int:
             time.sleep(max(0.0, computed - time.monotonic()))
             if (left_s := start + job.seconds - time.monotonic()) <= 0:
                 break
+            rate = config.optimizer.learning_rate * (1 - step / job.steps)
             try:
-                weights = model.push_pull(gradient, timeout=left_s).result()
+                weights = model.push_pull(gradient, hyperparameters={"lr": rate}, timeout=left_s).result()
             except errors.DeadlineExceeded:
                 break
             timed_steps += time.monotonic() > start

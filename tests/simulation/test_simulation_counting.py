@@ -1,32 +1,37 @@
-"""ASP and SSP on simulated clusters under faults. Every run checks Y1 to Y4 with pushes that add known amounts.
+"""ASP and SSP on simulated clusters under faults. Every run checks Y1 to Y4 with pushes that add known amounts."""
 
-If a change to the product moves a seed away from its cases, choose another seed whose report counts them.
-"""
+from collections import Counter
 
 import pytest
 
 from paramserver.lab.simulation.campaign import COUNTING, run_one
 
 
-def run(seed: int, *cases: str) -> None:
-    report = run_one(seed, kind=COUNTING)
-    report.raise_if_failed()
-    assert [case for case in cases if not report.counts.get(case)] == []
+def run_until(first_seed: int, *cases: str) -> None:
+    """Run seeds until each case has occurred. The first seed usually suffices."""
+    counts: Counter[str] = Counter()
+    for seed in range(first_seed, first_seed + 12):
+        report = run_one(seed, kind=COUNTING)
+        report.raise_if_failed()
+        counts.update(report.counts)
+        if all(counts[case] for case in cases):
+            return
+    pytest.fail(f"no seed reached {[case for case in cases if not counts[case]]}")
 
 
 def test_asp_counts_every_push_once() -> None:
-    run(0, "pushes duplicate", "half a push completed", "checkpoints")
+    run_until(2, "pushes duplicate", "half a push completed", "snapshots written")
 
 
 def test_ssp_reaches_its_limit_and_never_exceeds_it() -> None:
-    run(1, "read at the staleness limit", "rank killed")
+    run_until(1, "read at the staleness limit", "rank killed")
 
 
-def test_asp_continues_without_a_worker_that_never_returns() -> None:
-    run(3, "rank gone for good")
+def test_asp_continues_and_is_saved_without_a_worker_that_never_returns() -> None:
+    run_until(4, "rank gone for good", "checkpoints")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100))
 def test_many_seeds(seed: int) -> None:
-    run(seed)
+    run_one(seed, kind=COUNTING).raise_if_failed()

@@ -118,6 +118,19 @@ def test_a_rank_at_its_window_does_not_hold_back_another():
     assert node.leader.sum_window.bytes == 0
 
 
+def test_a_paused_leader_admits_no_push_until_it_resumes():
+    node, spec = kit.started(mode=Mode.ASP)
+    rank = kit.Rank(node, spec)
+    rank.push(0, 0)
+    node.leader.pause(1)
+    rank.push(0, 1)
+    node.settle()
+    assert (node.versions(), node.leader.drained()) == ([1, 0, 0], True)
+    node.leader.resume(1)
+    node.settle()
+    assert node.versions() == [1, 1, 0]
+
+
 def test_a_push_that_is_resent_while_it_is_in_the_log_is_logged_once():
     node, spec = kit.started(mode=Mode.ASP)
     kit.Rank(node, spec).push(0, 0)
