@@ -139,8 +139,8 @@ class Tables(Mapping[str, Table]):
     ) -> TableRows:
         """Read rows of several tables at one version, with one request per group.
 
-        `keys` maps table names to their keys. Otherwise it takes the same arguments and raises the same errors as
-        [`Table.lookup`][paramserver.Table.lookup].
+        `keys` maps table names to their keys, and `timeout` is in seconds. Otherwise it takes the same arguments and
+        raises the same errors as [`Table.lookup`][paramserver.Table.lookup].
         """
         call = _Lookup(self._model, keys, _want(version, min_version, consistency))
         calls = self._model._calls
