@@ -54,7 +54,7 @@ def main() -> None:
             found["peers"] = _peers(options.systems)
         except Unavailable as error:
             raise SystemExit(f"a peer is missing; run `make test-torch`, and {error}") from None
-        found["steps_per_turn"] = options.steps
+        found |= {"steps_per_turn": options.steps, "speed_command": found["command"]}
         for workers in options.workers:
             measured = speed.measure(options.systems, workers, options.turns, options.steps)
             keep({"speed": found.get("speed", {}) | {str(workers): measured}})

@@ -52,7 +52,7 @@ def speed(result: dict[str, Any]) -> str:
             rows.append((SYSTEMS[name], workers, shown, ratio, system["cpu_s_per_million_rows"]))
     head = ("System", "Workers", "Million rows/s", "paramserver / system", "CPU s per million rows")
     sample = f"Median and range of {len(rates)} turns of {result['steps_per_turn']} steps."
-    return markdown.sourced([*markdown.grid(head, rows), "", sample], result)
+    return markdown.sourced([*markdown.grid(head, rows), "", sample], result | {"command": result["speed_command"]})
 
 
 def scale(result: dict[str, Any]) -> str:

@@ -5,6 +5,7 @@ The libraries of these formats write only whole arrays, so this module reads and
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import os
@@ -24,6 +25,7 @@ import xxhash
 from paramserver.worker.errors import CheckpointError
 
 SLICE_BYTES = 4 << 20
+SYNC_BYTES = 8 << 20
 HEADER_BYTES_MAX = 100_000_000
 """The limit of the safetensors library."""
 DTYPES = {
@@ -33,6 +35,22 @@ DTYPES = {
 }
 _LENGTH = struct.Struct("<Q")
 _ZIP_HEAD = struct.Struct("<26xHH")  # the lengths of a member's name and extra field
+
+
+class PacedFile(io.BufferedWriter):
+    """A new file that is synced every few megabytes. One long sync would stall the log of a server on the same disk."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(io.FileIO(path, "w"))
+        self._unsynced = 0
+
+    def write(self, data: Any, /) -> int:
+        count = super().write(data)
+        self._unsynced += count
+        if self._unsynced >= SYNC_BYTES:
+            self._unsynced = 0
+            os.fsync(self.fileno())
+        return count
 
 
 class OpenFile:

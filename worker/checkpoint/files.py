@@ -25,6 +25,7 @@ from paramserver.wire.file_names import sibling
 from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, weights_of
 from paramserver.worker.checkpoint.file_arrays import (
     FileArray,
+    PacedFile,
     npz_member,
     open_safetensors,
     write_npy,
@@ -89,7 +90,7 @@ def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int
         with replacing(path) as temporary:
             if _kind(path) == SAFETENSORS and digests:
                 metadata = {"format": "pt", DIGESTS: json.dumps(digests)} if text is None else {TEXT: text}
-                with temporary.open("wb") as file:
+                with PacedFile(temporary) as file:
                     write_safetensors(file, arrays, metadata)
             elif _kind(path) == SAFETENSORS:
                 _write_safetensors(temporary, arrays, text)
@@ -196,7 +197,7 @@ def _read_safetensors(path: Path) -> tuple[Arrays, str]:
 
 def _write_npz(path: Path, arrays: Arrays, text: str | None) -> None:
     """As `np.savez`, which cannot be used: it takes names as keywords, and a tensor may be called `file`."""
-    with zipfile.ZipFile(path, "w", zipfile.ZIP_STORED, allowZip64=True) as archive:
+    with PacedFile(path) as file, zipfile.ZipFile(file, "w", zipfile.ZIP_STORED, allowZip64=True) as archive:
         described = {} if text is None else {_TEXT_MEMBER: np.frombuffer(text.encode(), np.uint8)}
         for name, values in (arrays | described).items():
             with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
