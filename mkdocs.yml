@@ -84,6 +84,7 @@ nav:
           - benchmarks/faults.md
           - benchmarks/recovery.md
           - benchmarks/modes.md
+          - benchmarks/tables.md
           - benchmarks/diloco.md
           - benchmarks/push-pull.md
           - benchmarks/network.md

@@ -26,6 +26,7 @@ from benchmarks.modes import report as modes
 from benchmarks.network import report as network
 from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import report as recipe
+from benchmarks.tables import report as embedding_tables
 from tests.mutations import catalogue
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -40,6 +41,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "soak": faults.soak,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "recovery": lambda: recovery.table(stored("recovery")),
+    "tables-speed": lambda: embedding_tables.speed(stored("tables")),
+    "tables-scale": lambda: embedding_tables.scale(stored("tables")),
     "commit": lambda: commits.table(stored("commit")),
     "protocols": lambda: protocols.table(stored("protocols")),
     "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),

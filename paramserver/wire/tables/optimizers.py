@@ -100,7 +100,8 @@ def rowwise_adagrad(
         epsilon: Added to the denominator.
 
     Returns:
-        The optimizer to create a table with. Dense weights cannot use it.
+        The optimizer to create a table with, which raises `InvalidArgument` for invalid values. Dense weights cannot
+        use it.
     """
     return RowwiseAdagrad(learning_rate, weight_decay, initial_accumulator_value, epsilon)
 
@@ -120,7 +121,8 @@ def ftrl(
         initial_accumulator_value: The starting value of that sum.
 
     Returns:
-        The optimizer to create a table with. Dense weights cannot use it.
+        The optimizer to create a table with, which raises `InvalidArgument` for invalid values. Dense weights cannot
+        use it.
     """
     return Ftrl(learning_rate, l1, l2, beta, initial_accumulator_value)
 
