@@ -71,6 +71,8 @@ EXAMPLES = (
     Example("rollouts", "Reinforcement learning with [published weights](guide/publish.md).", arguments=SERVERS),
     Example("federated", "[Federated averaging](guide/federated.md) with eight clients whose data differ.", 8, "demo"),
     Example("ensemble", "Four models on one cluster, combined by voting, weighted averaging and stacking.", 4, "demo"),
+    Example("recommender", "Matrix factorization with [embedding tables](guide/tables-pytorch.md), served while it "
+            "trains.", 2, "torch", result="result"),
     Example("maddpg", "Multi-agent DDPG with asynchronous updates and shared target networks.", 2, "lab",
             result="result"),
     Example("mapreduce_stats", "Exactly-once statistics over sharded files in a [table](guide/tables.md), with a "

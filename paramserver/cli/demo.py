@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from paramserver.cli import codes, flags, paths
+from paramserver.cli import codes, demo_tables, flags, paths
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.protocol import PROTOCOL, server_flags
@@ -34,7 +34,9 @@ With --rounds, workers join, crash and leave during training. Each takes 50 loca
 then replays the recorded rounds and checks that the weights are bit-identical.
 
 With --mode asp or ssp, results depend on timing, so there is no second run. The demo checks that every push was applied
-exactly once and that all servers have the same weights."""
+exactly once and that all servers have the same weights.
+
+With --tables, the workers train a click model with an embedding table on generated data, through the same failures."""
 EPILOG = (
     "Exits with 1 if accuracy is too low, an update is lost or duplicated, weights differ, or the run is "
     "inconclusive.\n"
@@ -43,6 +45,7 @@ FLAGS = (
     Flag("--rounds", "show elastic training in rounds instead: workers join, crash and leave"),
     flags.MODE,
     flags.STALENESS,
+    Flag("--tables", "train a click model with an embedding table instead"),
     Flag("--model", "the network: mlp or cnn", flags.choice("mlp", "cnn"), "mlp", "NAME"),
     Flag("--steps", "number of training steps", flags.integer(5, 1_000_000), 600, "N"),
     Flag("--margin", "minimum number of steps before and after each failure", flags.integer(1, 100_000), 100, "N"),
@@ -52,7 +55,8 @@ FLAGS = (
     Flag("--transport", "auto sends tensors over separate data connections; grpc always uses gRPC [auto]",
          flags.choice("auto", "grpc"), metavar="NAME"),
     PROTOCOL,
-    Flag("--accuracy-min", "minimum held-out accuracy", flags.number(0, 1), 0.95, "FRACTION"),
+    Flag("--accuracy-min", "minimum held-out accuracy; 0.75 by default with --tables",
+         flags.number(0, 1), 0.95, "FRACTION"),
     Flag("--timeout", "time limit for each of the two runs", flags.number(1, 3600), 300.0, "SECONDS"),
     Flag("--folder", "keep logs, records and server data in this new or empty directory", flags.path, None, "DIR"),
     Flag("--json", "print the result as one JSON object on the last line"),
@@ -78,6 +82,8 @@ def run(values: flags.Values, problems: list[str], tamper: Callable[[RunResult],
     from paramserver.lab.demo import run_demo
     from paramserver.lab.errors import LabError
 
+    if values["tables"]:
+        return demo_tables.run(values, problems)
     if values["rounds"]:
         return _run_rounds(values, problems)
     options = options_of(values, problems)

@@ -172,6 +172,13 @@ def text_of(path: Path) -> str:
         return ""
 
 
+def test_the_demo_with_a_table(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["demo", "--tables", "--steps", "32", "--json"]) == 0
+    told = json.loads(capsys.readouterr().out)
+    assert (told["bit_identical"], [one["what"] for one in told["kills"]]) == (True, ["server", "worker"])
+    assert told["table"]["admitted"] - told["table"]["evicted"] == told["table"]["rows"] < told["table"]["admitted"]
+
+
 def test_the_demo_in_rounds(tmp_path: Path) -> None:
     """Workers come, die and leave, a server is killed, and the list of rounds gives the same bits again."""
     out, err = io.StringIO(), io.StringIO()

@@ -1,7 +1,7 @@
 """One rank of the counting load: `python -m paramserver.lab.chaos.counter`, by the public API alone.
 
-Writes down each step before it is pushed and after it is acknowledged, each exception, and whether the weights that
-came back hold exactly the updates they should.
+Writes down each step before it is pushed and after it is acknowledged, each exception, and whether the weights and
+rows that came back hold exactly the updates they should.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ import argparse
 import os
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
 
 import paramserver
-from paramserver.lab.chaos import counting
+from paramserver.lab.chaos import counted_rows, counting
 from paramserver.lab.chaos.lines import Lines
 from paramserver.wire.spec import Reduction
 from paramserver.worker.errors import DeadlineExceeded, Unavailable
@@ -52,6 +53,7 @@ def main() -> None:
                 initial=lambda: {"counts": np.zeros(elements, np.float32)},
                 reduction=Reduction.SUM,
                 block_bytes=counting.BLOCK_BYTES,
+                tables={counted_rows.NAME: counted_rows.TABLE},
                 timeout=CALL_S,
             )
 
@@ -63,11 +65,15 @@ def main() -> None:
             step = model.step
             counting.gradient(options.rank, step, gradient["counts"])
             lines.write("push", step=step)
-            finish(model, model.push_pull(gradient, step=step, timeout=CALL_S, out=weights), lines)
+            rows = counted_rows.gradient(options.rank, step)
+            finish(model, model.push_pull(gradient, rows=rows, step=step, timeout=CALL_S, out=weights), lines)
             done_s = time.monotonic()
             blocks = weights["counts"].reshape(counting.BLOCKS, counting.BLOCK_ELEMENTS)
             steps = [step + 1] * counting.RANKS
             found = counting.check_all(list(blocks), steps, steps)
+            keys = counted_rows.keys_around(step + 1)
+            lookup = partial(model.tables[counted_rows.NAME].lookup, keys, timeout=CALL_S)
+            found += counted_rows.check(keys, patiently(lookup, lines), step + 1)
             lines.write("step", done_s, step=step, missing=found.missing, extra=found.extra)
             time.sleep(options.pace_ms / 1000)
 

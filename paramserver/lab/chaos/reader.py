@@ -16,13 +16,14 @@ import time
 from pathlib import Path
 
 import paramserver
-from paramserver.lab.chaos import counting, raw
+from paramserver.lab.chaos import counted_rows, counting, raw
 from paramserver.lab.chaos.counting import Array
 from paramserver.lab.chaos.lines import Lines, LineTail
 from paramserver.lab.patience import Patience
 from paramserver.wire.checksum import digest
 from paramserver.worker.errors import NotFound, ParameterServerError, Unavailable
 from paramserver.worker.model import Model
+from paramserver.worker.model_tables import TableRows
 
 CONNECT_S = 60.0
 CALL_S = 1.0
@@ -66,15 +67,20 @@ class Probe:
 
     def judge(
         self, begun_s: float, node: int, before: tuple[list[int], list[int], list[int]],
-        blocks: dict[int, tuple[int, Array]],
+        blocks: dict[int, tuple[int, Array]], rows: TableRows | None = None,
     ) -> None:  # fmt: skip
-        """Write the read down, with what was missing from it. `node` 0: the public client chose."""
+        """Write the read down, with what was missing from it. `node` 0: the public client chose. `rows`: those
+        around the acknowledged version."""
         acknowledged, _, newest = before
         ended_s = time.monotonic()
         self.known.saw({block: version for block, (version, _) in blocks.items()})
         _, attempted, _ = self.known.look()
         count = counting.check_all([values for _, values in blocks.values()], acknowledged, attempted)
         behind = sum(version < max(acknowledged[0], newest[block]) for block, (version, _) in blocks.items())
+        if rows is not None:
+            keys = counted_rows.keys_around(acknowledged[0])
+            count += counted_rows.check(keys, rows[counted_rows.NAME], rows.version)
+            behind += rows.version < acknowledged[0]
         self.lines.write(
             "read", ended_s, begun=begun_s, node=node, behind=behind, missing=count.missing, extra=count.extra,
             versions=[version for version, _ in blocks.values()],
@@ -87,13 +93,16 @@ class Probe:
         """For ever."""
         while True:
             before, begun_s = self.known.look(), time.monotonic()
+            keys = {counted_rows.NAME: counted_rows.keys_around(before[0][0])}
             try:
                 weights = model.pull(consistency=paramserver.LINEARIZABLE, timeout=CALL_S)
+                rows = model.tables.lookup(keys, consistency=paramserver.LINEARIZABLE, timeout=CALL_S)
             except ParameterServerError as error:
                 self.refused(begun_s, 0, type(error).__name__, error.cause)
             else:
                 values = weights["counts"].reshape(counting.BLOCKS, counting.BLOCK_ELEMENTS)
-                self.judge(begun_s, 0, before, {at: (weights.versions[at], values[at]) for at in range(len(values))})
+                blocks = {at: (weights.versions[at], values[at]) for at in range(len(values))}
+                self.judge(begun_s, 0, before, blocks, rows)
             time.sleep(self.options.pace_ms / 1000)
 
     def each_node(self, node: int, address: str) -> None:

@@ -206,7 +206,7 @@ def _loads(plan: Plan, server_flags: Sequence[str]) -> dict[str, dict[str, objec
         },
         COUNTING: {
             "ranks": counting.RANKS, "mode": "BSP", "blocks": counting.BLOCKS, "block_bytes": counting.BLOCK_BYTES,
-            "pace_ms": plan.counting_pace_ms, "checked": "each update of each rank and block, as a number",
+            "pace_ms": plan.counting_pace_ms, "checked": "each update of each rank, block and row, and each eviction",
         },
         READS: {
             "pace_ms": plan.reads_pace_ms, "each_node_pace_ms": plan.node_reads_pace_ms,

@@ -1,0 +1,237 @@
+"""Matrix factorization with embedding tables, which serves recommendations over HTTP while it trains.
+
+    paramserver launch -n 2 --local-servers state -- python recommender.py [RATINGS]
+
+RATINGS has one user, item and rating per line, as u.data, ratings.csv and ratings.dat of MovieLens do. Users and items
+may be any numbers or strings. Without a file, ratings are generated. One fifth of them is held out. Needs PyTorch.
+"""
+
+import argparse
+import codecs
+import contextlib
+import csv
+import hashlib
+import json
+import math
+import os
+import re
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+import numpy as np
+import torch
+
+import paramserver
+import paramserver.torch
+
+DIM, BATCH, RATE, PENALTY, FOLDS = 32, 1024, 0.05, 0.1, 5
+COLUMNS = {"user": "user|customer|reviewer", "item": "item|movie|film|product|book|isbn", "rating": "rating|score|star"}
+
+Rating = tuple[str, str, float]
+
+
+def read_ratings(path: Path) -> list[Rating]:
+    """A header may name the columns in any order. Without one, they are user, item and rating."""
+    data = path.read_bytes()
+    try:
+        text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+    except UnicodeDecodeError:
+        text = data.decode("latin-1")
+    lines = text.replace("::", "\t").splitlines()
+    sample = lines[len(lines) // 2 :][:50]
+    separator = next((one for one in "\t;|," if 2 * sum(line.count(one) >= 2 for line in sample) >= len(sample)), " ")
+    ratings, places, width, skipped = [], [0, 1, 2], 0, []
+    for number, line in enumerate(lines, start=1):
+        cells = [cell.strip() for cell in next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])]
+        if not any(cells) or line.startswith("#"):
+            continue
+        named = [
+            next((at for at, cell in enumerate(cells) if re.match(f"({words})[a-z_ :]*$", cell, re.IGNORECASE)), None)
+            for words in COLUMNS.values()
+        ]
+        if None not in named:
+            places, width = named, len(cells)
+            continue
+        try:
+            user, item, stars = (cells[at] for at in places)
+            rating = float(stars.replace(",", "."))
+            valid = user and item and math.isfinite(rating) and not any(cells[width or len(cells) :])
+        except (IndexError, ValueError):
+            valid = False
+        if valid:
+            ratings.append((identifier(user), identifier(item), rating))
+            width = width or len(cells)
+        elif ratings or width or (len(cells) >= 3 and all(cells[:3])):
+            raise ValueError(
+                f"line {number}: expected a user, an item and a rating, or such a header, found {line!r:.80}"
+            )
+        else:
+            skipped.append(number)
+    if len(ratings) < FOLDS:
+        raise ValueError(f"expected at least {FOLDS} lines with a user, an item and a rating, found {len(ratings)}")
+    if skipped:
+        print(f"skipped {len(skipped)} title lines", file=sys.stderr)
+    return ratings
+
+
+def identifier(text: str) -> str:
+    return re.sub(r"^(\d+)[.,]0+$", r"\1", text)  # spreadsheets and pandas may write 7 as 7.0
+
+
+def generate_ratings() -> list[Rating]:
+    random = np.random.default_rng(0)
+    tastes, traits, quality = (
+        random.normal(0, 0.7, (300, 3)),
+        random.normal(0, 0.7, (200, 3)),
+        random.normal(0, 0.5, 200),
+    )
+    users, items = np.divmod(random.choice(300 * 200, 20_000, replace=False), 200)
+    stars = 3.3 + quality[items] + (tastes[users] * traits[items]).sum(axis=1) + random.normal(0, 0.3, len(users))
+    return list(zip(map(str, users), map(str, items), stars.round().clip(1, 5).tolist(), strict=True))
+
+
+def key_of(name: str) -> int:
+    """A table takes any 64-bit key, so it needs no vocabulary."""
+    return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=8).digest(), "little", signed=True)
+
+
+def predict(users, items, mean: float):
+    """Column 0 of a row is its bias. It works for tensors and for arrays."""
+    return mean + users[..., 0] + items[..., 0] + (users[..., 1:] * items[..., 1:]).sum(-1)
+
+
+class Factors(torch.nn.Module):
+    def __init__(self, users: torch.nn.Module, items: torch.nn.Module, mean: float) -> None:
+        super().__init__()
+        self.users, self.items, self.mean = users, items, mean
+
+    def forward(self, keys: torch.Tensor, stars: torch.Tensor) -> torch.Tensor:
+        users, items = self.users(keys[:, 0]), self.items(keys[:, 1])
+        errors = predict(users, items, self.mean) - stars
+        return errors.square().sum() + PENALTY * (users.square().sum() + items.square().sum())
+
+    @torch.no_grad()
+    def rmse(self, keys: torch.Tensor, stars: torch.Tensor) -> float:
+        guesses = predict(self.users(keys[:, 0]), self.items(keys[:, 1]), self.mean).clamp(stars.min(), stars.max())
+        return (guesses - stars).square().mean().sqrt().item()
+
+
+class Recommendations:
+    """Follows the tables through their changed rows. Each response is computed from one step."""
+
+    def __init__(self, client: paramserver.Client, name: str, ratings: list[Rating], mean: float) -> None:
+        self.names, self.rated, self.mean = {key_of(item): item for item in {one[1] for one in ratings}}, {}, mean
+        for user, item, _ in ratings:
+            self.rated.setdefault(user, set()).add(item)
+        subscriber = paramserver.Subscriber(client, name, copy_tables=True)
+        self.weights, self.arrived = subscriber.pull(), threading.Condition()
+        threading.Thread(target=self.follow, args=(subscriber,), daemon=True).start()
+
+    def follow(self, subscriber: paramserver.Subscriber) -> None:
+        with contextlib.suppress(paramserver.errors.Closed):
+            for weights in subscriber.follow():
+                with self.arrived:
+                    self.weights = weights
+                    self.arrived.notify_all()
+
+    def best(self, user: str) -> dict[str, object]:
+        """The five best items that the user has not rated. An unknown user gets the best-rated ones."""
+        weights, rated = self.weights, self.rated.get(user, ())
+        keys, items = weights.tables["items"].rows()
+        order = np.argsort(-predict(weights.tables["users"].lookup([key_of(user)]), items, self.mean))
+        names = (self.names[key] for key in keys[order[: 5 + len(rated)]].tolist())
+        return {"user": user, "items": [name for name in names if name not in rated][:5], "step": weights.version}
+
+    def serve(self, port: int) -> int:
+        best = self.best
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                users = parse_qs(urlsplit(self.path).query).get("user")
+                self.send_response(200 if users else 400)
+                self.send_header("Content-Type", "application/json")
+                self.end_headers()
+                self.wfile.write(json.dumps(best(users[0]) if users else {"error": "expected /?user=ID"}).encode())
+
+        server = ThreadingHTTPServer(("127.0.0.1", port), Handler)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        return server.server_port
+
+
+def train_locally(model: paramserver.Model, keys, stars, mean: float, batches, test) -> float:
+    """The same training with torch.nn.Embedding, from the same initial rows."""
+    tables, numbers = [], []
+    for column, name in enumerate(("users", "items")):
+        distinct, inverse = keys[:, column].unique(return_inverse=True)
+        tables.append(torch.nn.Embedding.from_pretrained(model.tables[name].lookup(distinct), freeze=False))
+        numbers.append(inverse)
+    net, numbers = Factors(*tables, mean), torch.stack(numbers, dim=1)
+    optimizer = torch.optim.Adagrad(net.parameters(), RATE)
+    for batch in batches:
+        optimizer.zero_grad()
+        net(numbers[batch], stars[batch]).backward()
+        optimizer.step()
+    return net.rmse(numbers[test], stars[test])
+
+
+def main(ratings: list[Rating], epochs: int, fold: int, port: int, compare: bool, keep_serving: bool) -> None:
+    rank, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    keys = torch.tensor([(key_of(user), key_of(item)) for user, item, _ in ratings])
+    stars = torch.tensor([rating for _, _, rating in ratings])
+    random = np.random.default_rng(0)
+    held_out = random.permutation(len(stars)) % FOLDS == fold
+    train, test = np.flatnonzero(~held_out), np.flatnonzero(held_out)
+    mean, per_epoch = float(stars[train].mean()), max(1, len(train) // BATCH)
+    # A batch depends only on its step, so a restarted worker computes the same gradient.
+    batches = [batch for _ in range(epochs) for batch in np.array_split(random.permutation(train), per_epoch)]
+    name = f"recommender-{hashlib.sha256(keys.numpy().tobytes() + stars.numpy().tobytes()).hexdigest()[:8]}-{fold}"
+
+    tables = [paramserver.torch.Embedding(None, DIM, max_rows=len(column.unique())) for column in keys.T]
+    net = Factors(*tables, mean)
+    with (
+        paramserver.connect(timeout=600) as client,
+        paramserver.torch.DistributedOptimizer(paramserver.adagrad(RATE), net, name=name, servers=client) as optimizer,
+    ):
+        if rank == 0:
+            print(f"{len(ratings)} ratings with a mean of {stars.mean():.3f}, model {name}")
+            if compare and optimizer.model.step == 0:
+                print(
+                    f"torch.nn.Embedding: RMSE {train_locally(optimizer.model, keys, stars, mean, batches, test):.4f}"
+                )
+            serving, user = Recommendations(client, name, ratings, mean), ratings[0][0]
+            print(f"serving at http://127.0.0.1:{serving.serve(port)}/?user={user}", flush=True)
+        for step in optimizer.model.steps(len(batches)):
+            batch = batches[step][rank::ranks]
+            optimizer.zero_grad()
+            (net(keys[batch], stars[batch]) * ranks).backward()  # the servers average over the ranks
+            optimizer.step()
+            if rank == 0 and (step + 1) % per_epoch == 0:
+                rmse = net.rmse(keys[test], stars[test])
+                print(f"epoch {(step + 1) // per_epoch}: RMSE {rmse:.4f}, {serving.best(user)}", flush=True)
+        if rank == 0:
+            with serving.arrived:
+                serving.arrived.wait_for(lambda: serving.weights.version == optimizer.model.step, timeout=600)
+            rmse, best = net.rmse(keys[test], stars[test]), ", ".join(serving.best(user)["items"])
+            print(f"result: held-out RMSE {rmse:.4f}; for user {user}: items {best}", flush=True)
+            if keep_serving:
+                threading.Event().wait()
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("ratings", nargs="?", type=Path, metavar="RATINGS")
+    parser.add_argument("--epochs", type=int, default=20)
+    parser.add_argument("--fold", type=int, default=0, choices=range(FOLDS), help="the fifth to hold out")
+    parser.add_argument("--port", type=int, default=0, help="for HTTP (default: a free one)")
+    parser.add_argument("--compare", action="store_true", help="before the first step, train with torch.nn.Embedding")
+    parser.add_argument("--keep-serving", action="store_true", help="serve after training, until Ctrl-C")
+    options = vars(parser.parse_args())
+    file = options.pop("ratings")
+    try:
+        given = read_ratings(file) if file else generate_ratings()
+    except (OSError, ValueError, csv.Error) as error:
+        parser.error(f"{file}: {error}")
+    main(given, **options)

@@ -1,0 +1,39 @@
+"""The arithmetic of the counting load's table, whose rows at each version are known in closed form.
+
+Key k is updated in the steps k to k + WINDOW - 1, in which each rank adds 1 to its own column. The row then expires. A
+lost update or an early eviction counts as missing, and a duplicated update or a lost eviction as extra.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+import paramserver
+from paramserver.lab.chaos.counting import RANKS, Array, Count
+
+NAME = "rows"
+WINDOW, EXPIRY = 48, 32
+TABLE = paramserver.table(
+    RANKS, paramserver.sgd(1.0), max_rows=1024, expire_after_steps=EXPIRY, init_scale=0.0, buckets=8
+)
+
+Keys = npt.NDArray[np.int64]
+
+
+def gradient(rank: int, step: int) -> dict[str, tuple[Keys, Array]]:
+    rows = np.zeros((WINDOW, RANKS), np.float32)
+    rows[:, rank] = -1.0
+    return {NAME: (np.arange(step - WINDOW + 1, step + 1), rows)}
+
+
+def keys_around(version: int) -> Keys:
+    """The keys that have a row at about this version, and some on either side."""
+    return np.arange(version - 2 * (WINDOW + EXPIRY), version + WINDOW)
+
+
+def check(keys: Keys, rows: Array, version: int) -> Count:
+    updates = np.maximum(np.minimum(version, keys + WINDOW) - np.maximum(keys, 0), 0)
+    expected = np.where(version >= keys + WINDOW + EXPIRY, 0, updates)
+    excess = np.nan_to_num(rows - expected[:, None], nan=-1.0, posinf=1.0, neginf=-1.0)
+    return Count(int(np.ceil(np.maximum(-excess, 0)).sum()), int(np.ceil(np.maximum(excess, 0)).sum()))

@@ -1,0 +1,236 @@
+"""The demo of embedding tables: a click model trains through a killed server and a killed worker, and then again
+without failures. Every replica must end with the same digests in both runs.
+
+The workers may only advance to the step in a gate file, so each kill happens during training however slow the machine
+is. Must not know: how the demo is shown.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Protocol
+
+from paramserver.admin import status
+from paramserver.lab.click_worker import RANKS
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.errors import DeadlinePassed, LabError
+from paramserver.lab.final import find_model
+from paramserver.lab.patience import Patience
+from paramserver.lab.processes import Child
+from paramserver.lab.records import WholeLines
+from paramserver.lab.rounds_demo import ONE_THREAD, POLL_S, SERVERS
+from paramserver.wire.tables.usage import TableUsage, totals
+
+ACCURACY_MIN = 0.75
+
+Digests = Mapping[tuple[int, int], str]
+"""By block and node. Each group's part of the table is a block."""
+
+
+@dataclass(frozen=True, slots=True)
+class TablesOptions:
+    """`timeout_s`: for each run. `folder` None: a temporary directory, which is removed if the demo passes."""
+
+    steps: int = 600
+    seed: int = 1
+    accuracy_min: float = ACCURACY_MIN
+    timeout_s: float = 300.0
+    folder: Path | None = None
+    server_flags: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Kill:
+    """`what`: "server" or "worker". `stall_ms`: the longest time between two steps until the next kill."""
+
+    what: str
+    number: int
+    step: int
+    stall_ms: float
+
+
+@dataclass(frozen=True, slots=True)
+class Trained:
+    """`ends`: the last line of each worker."""
+
+    ends: tuple[Mapping[str, Any], ...]
+    digests: Digests
+    table: TableUsage
+    kills: tuple[Kill, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class TablesOutcome:
+    """`baseline`: the accuracy of always predicting the more frequent outcome."""
+
+    steps: int
+    accuracy: float
+    baseline: float
+    table: TableUsage
+    kills: tuple[Kill, ...]
+    digest: str
+    bit_identical: bool
+    problems: tuple[str, ...]
+    folder: Path
+
+
+class Reporter(Protocol):
+    def progress(self, run: str, step: int, loss: float, steps_per_s: float) -> None: ...
+
+    def event(self, text: str) -> None: ...
+
+
+def run_tables_demo(options: TablesOptions, reporter: Reporter) -> TablesOutcome:
+    """Raises LabError."""
+    folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
+    try:
+        reporter.event(f"starting {SERVERS} servers and {RANKS} workers on this machine")
+        with Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags)) as cluster:
+            reporter.event("run 1 of 2: train a click model, and kill a server and a worker")
+            disturbed = _Run(cluster, options, reporter, 1).train(kills=True)
+            reporter.event("run 2 of 2: repeat the training without failures")
+            calm = _Run(cluster, options, reporter, 2).train(kills=False)
+    except LabError as error:
+        raise LabError(error.cause, error.hint or f"logs are in {folder}") from error
+    except KeyboardInterrupt:
+        if options.folder is None:
+            shutil.rmtree(folder, ignore_errors=True)
+        raise
+    outcome = judged(disturbed, calm, options, folder)
+    if options.folder is None and not outcome.problems:
+        shutil.rmtree(folder, ignore_errors=True)
+    return outcome
+
+
+def judged(disturbed: Trained, calm: Trained, options: TablesOptions, folder: Path) -> TablesOutcome:
+    end, problems = disturbed.ends[0], []
+    for block in sorted({block for block, _ in (*disturbed.digests, *calm.digests)}):
+        found = {run.digests.get((block, node)) for run in (disturbed, calm) for node in range(1, SERVERS + 1)}
+        if len(found) > 1 or not all(found):
+            problems.append(f"block {block} differs between the runs or the servers")
+    if len({one["digest"] for one in (*disturbed.ends, *calm.ends)}) > 1:
+        problems.append("the workers read different weights or rows at the end")
+    identical = not problems
+    if end["accuracy"] < options.accuracy_min:
+        problems.append(f"accuracy {end['accuracy']:.2%}, expected at least {options.accuracy_min:.2%}")
+    return TablesOutcome(
+        steps=options.steps,
+        accuracy=end["accuracy"],
+        baseline=end["baseline"],
+        table=disturbed.table,
+        kills=disturbed.kills,
+        digest=end["digest"],
+        bit_identical=identical,
+        problems=tuple(problems),
+        folder=folder,
+    )
+
+
+class _Run:
+    def __init__(self, cluster: Cluster, options: TablesOptions, reporter: Reporter, number: int) -> None:
+        self._cluster, self._options, self._reporter = cluster, options, reporter
+        self._title, self._name = f"run {number} of 2", f"clicks-{number}"
+        self._gate = cluster.folder / f"{self._name}.gate"
+        self._patience = Patience(options.timeout_s)
+        self._workers: dict[int, tuple[Child, WholeLines]] = {}
+        self._ends: dict[int, Mapping[str, Any]] = {}
+        self._times: list[float] = []
+        """When rank 0, which is never killed, completed each step."""
+
+    def train(self, *, kills: bool) -> Trained:
+        cluster, steps, killed = self._cluster, self._options.steps, []
+        self._allow(0)
+        for rank in range(RANKS):
+            self._start(rank)
+        if kills:
+            self._reach(steps // 4, limit=steps // 2)
+            node = cluster.leader_of(1)
+            cluster.kill(node)
+            killed.append(("server", node, self._say(f"kill -9 of server {node}, which leads a part of the table")))
+            self._reach(steps // 2 + 1, limit=steps - 1)
+            cluster.start_server(node, wait=False)
+            self._say(f"restarting server {node}")
+            self._reach(3 * steps // 4, limit=steps - 1)
+            self._workers[1][0].kill()
+            killed.append(("worker", 1, self._say("kill -9 of worker 1, which is restarted")))
+            self._start(1)
+        self._allow(steps)
+        self._until(lambda: len(self._ends) == RANKS, "the workers to finish")
+        digests, table = cluster.wait_for(self._settled, "all replicas to apply the last step", self._options.timeout_s)
+        self._say(f"done with {table.rows:,} rows, digest {self._ends[0]['digest']}")
+        stops = [*(step for _, _, step in killed), steps][1:]
+        found = (Kill(*one, self._stall_ms(one[2], stop)) for one, stop in zip(killed, stops, strict=True))
+        return Trained(tuple(self._ends.values()), digests, table, tuple(found))
+
+    def _start(self, rank: int) -> None:
+        given = {
+            "servers": self._cluster.endpoints,
+            "name": self._name,
+            "rank": rank,
+            "seed": self._options.seed,
+            "steps": self._options.steps,
+            "session": self._cluster.folder / f"{self._name}-{rank}.session",
+            "gate": self._gate,
+        }
+        command = [sys.executable, "-m", "paramserver.lab.click_worker", *(f"--{k}={v}" for k, v in given.items())]
+        child = self._cluster.start_child(f"{self._name} worker {rank}", command, ONE_THREAD)
+        self._workers[rank] = child, WholeLines(child.log)
+
+    def _allow(self, steps: int) -> None:
+        new = self._gate.with_suffix(".new")
+        new.write_text(str(steps))
+        new.rename(self._gate)
+
+    def _reach(self, step: int, *, limit: int) -> None:
+        self._allow(limit)
+        self._until(lambda: len(self._times) >= step, f"step {step}")
+
+    def _say(self, text: str) -> int:
+        self._reporter.event(f"step {len(self._times)}: {text}")
+        return len(self._times)
+
+    def _until(self, condition: Callable[[], bool], what: str) -> None:
+        while not condition():
+            if self._patience.over:
+                raise DeadlinePassed(f"timed out after {self._options.timeout_s:g} s waiting for {what}")
+            time.sleep(POLL_S)
+            for rank in self._workers:
+                self._read(rank)
+
+    def _read(self, rank: int) -> None:
+        (child, lines), times, loss = self._workers[rank], self._times, None
+        running = child.running
+        for line in (json.loads(one) for one in lines.read().splitlines() if one.startswith(b'{"event"')):
+            if line["event"] == "end":
+                self._ends[rank] = line
+            elif rank == 0:
+                times.append(line["time"])
+                loss = line["loss"]
+        if not running and rank not in self._ends:
+            hint = f"last lines of {child.log}:\n{child.last_words()}"
+            raise LabError(f"worker {rank} exited with code {child.code}", hint)
+        if loss is not None and len(recent := times[-50:]) > 1:
+            self._reporter.progress(self._title, len(times), loss, (len(recent) - 1) / (recent[-1] - recent[0]))
+
+    def _stall_ms(self, start: int, stop: int) -> float:
+        return 1000 * max((after - before for before, after in pairwise(self._times[start - 1 : stop])), default=0.0)
+
+    def _settled(self) -> tuple[Digests, TableUsage] | None:
+        answers = self._cluster.statuses(blocks=True)
+        if len(nodes := status.reached(answers)) < SERVERS:
+            return None
+        model = find_model(answers, self._name).model
+        states = status.block_states(answers, model)
+        copies = {(block, node): one for (_, block), nodes in states.items() for node, one in nodes.items()}
+        if len(copies) < SERVERS * len(states) or {one.version for one in copies.values()} != {self._options.steps}:
+            return None
+        table = next(one for one in totals(group for node in nodes for group in node.groups) if one.model == model)
+        return {key: one.digest for key, one in copies.items()}, table

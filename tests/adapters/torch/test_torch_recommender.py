@@ -1,0 +1,71 @@
+"""examples/recommender.py: the files that it reads, and a run that serves recommendations."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import re
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+EXAMPLE = Path(__file__).parents[3] / "examples" / "recommender.py"
+RATINGS = [(str(user), str(10 * user), user / 2) for user in range(1, 7)]
+
+
+@pytest.fixture(scope="module")
+def read(tmp_path_factory):
+    read_ratings, path = runpy.run_path(str(EXAMPLE))["read_ratings"], tmp_path_factory.mktemp("ratings") / "file"
+
+    def read(header, line, encoding="utf-8"):
+        lines = (line.format(u=u, i=i, r=r, comma=str(r).replace(".", ",")) for u, i, r in RATINGS)
+        path.write_bytes((header + "".join(lines)).encode(encoding))
+        return read_ratings(path)
+
+    return read
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        ("", "{u}\t{i}\t{r}\t881250949\n"),
+        ("", "{u}::{i}::{r}::881250949\n"),
+        ("userId,movieId,rating,timestamp\n", "{u},{i},{r},881250949\n"),
+        ("My ratings\r\n\r\nRating;Movie ID;User ID\r\n", '{comma};"{i}";{u},0\r\n', "utf-16"),
+    ],
+)
+def test_ratings_are_read_as_people_save_them(read, form):
+    assert read(*form) == RATINGS
+
+
+@pytest.mark.parametrize("form", [("user,item,rating\n", "{u},{i},{comma}\n"), ("1,2,3\n", "{u},{i},nan\n")])
+def test_a_line_that_would_be_misread_is_named(read, form):
+    with pytest.raises(ValueError, match="line 2"):
+        read(*form)
+
+
+@pytest.mark.timeout(300)
+def test_it_learns_like_pytorch_and_serves(servers):
+    command = [sys.executable, EXAMPLE, "--epochs", "2", "--compare", "--keep-serving"]
+    environment = os.environ | {"PARAMSERVER_SERVERS": servers, "OMP_NUM_THREADS": "1"}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            output = ""
+            while "result:" not in output and (line := process.stdout.readline()):
+                output += line
+            port, user = re.search(r"127.0.0.1:(\d+)/\?user=(\d+)", output).groups()
+            connection = http.client.HTTPConnection("127.0.0.1", int(port), timeout=60)
+            connection.request("GET", f"/?user={user}")
+            served = json.load(connection.getresponse())
+            connection.close()
+        finally:
+            process.kill()
+    local, first, *_, ours = map(float, re.findall(r"RMSE ([\d.]+)", output))
+    assert ours == pytest.approx(local, abs=2e-4)
+    assert ours < first
+    assert (served["step"], len(served["items"])) == (30, 5)
+    assert output.endswith(f"items {', '.join(served['items'])}\n")

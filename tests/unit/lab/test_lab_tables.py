@@ -1,0 +1,52 @@
+"""The checks of tables in the chaos runs and in the demo must notice wrong rows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from paramserver.cli import codes, main
+from paramserver.lab.chaos import counted_rows
+from paramserver.lab.chaos.counting import RANKS, Count
+from paramserver.lab.tables_demo import TablesOptions, Trained, judged
+from paramserver.server.rows.store import RowStore
+from paramserver.wire.tables.batches import merged, summed
+from paramserver.wire.tables.keys import distinct, hashed
+
+
+def counts(expiry=counted_rows.EXPIRY, factor_of_step_100=1):
+    """What the check finds after each of 150 steps."""
+    spec = replace(counted_rows.TABLE.named(counted_rows.NAME), expire_after_steps=expiry)
+    store, found = RowStore(spec, range(spec.buckets)), []
+    for step in range(150):
+        pushes = [counted_rows.gradient(rank, step)[spec.name] for rank in range(RANKS)]
+        factor = factor_of_step_100 if step == 100 else 1
+        store.apply([merged(spec, [summed(spec, distinct(keys), rows * factor) for keys, rows in pushes])])
+        keys = counted_rows.keys_around(store.step)
+        found.append(counted_rows.check(keys, store.lookup(hashed(keys))[1], store.step))
+    return found
+
+
+def test_the_counted_rows_show_lost_and_repeated_updates_and_wrong_evictions():
+    updates = RANKS * counted_rows.WINDOW
+    assert set(counts()) == {Count(0, 0)}
+    assert counts(factor_of_step_100=0)[100] == Count(updates, 0)
+    assert counts(factor_of_step_100=2)[100] == Count(0, updates)
+    assert counts(counted_rows.EXPIRY - 1)[-1] == Count(updates, 0)
+    assert counts(counted_rows.EXPIRY + 1)[-1] == Count(0, updates)
+
+
+@pytest.mark.parametrize("digests", [{(0, 1): "a", (0, 2): "a", (0, 3): "b"}, {(0, 1): "a", (0, 2): "a"}])
+def test_the_demo_fails_if_a_replica_differs_or_is_missing(digests):
+    end = {"accuracy": 0.9, "baseline": 0.5, "digest": "d"}
+    good = Trained((end, end), {(0, node): "a" for node in (1, 2, 3)}, Mock(), ())
+    assert not judged(good, good, TablesOptions(), Path()).problems
+    assert not judged(replace(good, digests=digests), good, TablesOptions(), Path()).bit_identical
+
+
+def test_flags_of_the_other_demos_are_rejected(capsys):
+    assert main(["demo", "--tables", "--rounds"]) == codes.USAGE
+    assert "--rounds cannot be used with --tables" in capsys.readouterr().err
