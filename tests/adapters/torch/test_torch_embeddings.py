@@ -158,8 +158,10 @@ def test_two_ranks_clip_the_mean_and_skip_an_overflow_in_a_table(client, dense):
         norm = nn.utils.clip_grad_norm_(theirs.parameters(), 0.1)
         stock.step()
 
+    nets = [Net(True, dense=dense) for _ in range(2)]  # not in the threads, which share the random generator
+
     def train(rank):
-        ours, scaler = Net(True, dense=dense), torch.amp.GradScaler("cpu")
+        ours, scaler = nets[rank], torch.amp.GradScaler("cpu")
         with distributed(client, sgd(ours), ours, name=name, rank=rank, ranks=2, max_grad_norm=0.1) as optimizer:
             for step in range(4):
                 optimizer.zero_grad()
