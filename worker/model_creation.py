@@ -75,6 +75,7 @@ class ModelCreator:
         while True:
             initializer.state = f"another call of this client is opening model {name!r}"
             async with self._filling.setdefault(composed(name), asyncio.Lock()):
+                initializer.state = f"the servers have not yet created model {name!r}"
                 described = await self._create(spec, asked)
                 if initial is not None:
                     try:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import asdict
 
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import SOME, TIMEOUT, connected, told
+from paramserver.cli.models import SOME, TIMEOUT, connected, say, told
 from paramserver.cli.text import escape, listing
 
 
@@ -65,6 +66,8 @@ def _export(values: flags.Values) -> int:
         weights = Subscriber(client, name).pull(version=values["version"], timeout=values["timeout"])
         tensors = export(weights, path, how)
     original, size = len(weights.safetensors), path.stat().st_size
+    if emptied := [one.name for one in tensors if one.pruned and one.pruned == math.prod(one.shape)]:
+        say(f"warning: pruning set all of {escape(', '.join(emptied))} to zero; exclude tensors with --keep")
     if values["json"]:
         about = {"name": name, "version": weights.version, "path": str(path), "original_bytes": original, "size": size}
         print(json.dumps(about | {"tensors": list(map(asdict, tensors))}))

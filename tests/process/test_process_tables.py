@@ -106,6 +106,7 @@ def test_empty_repeated_negative_and_extreme_keys(client):
     model.push_pull(ONES, rows={"ids": ([], [])}).result()
     assert first_column(model, [7, -7, 0, LOWEST, HIGHEST, 1]) == [-3, -2, -1, -1, -1, 0]
     assert first_column(model, np.array([[7], [-7]], np.int8)) == [[-3], [-2]]
+    assert first_column(model, [2**64 - 7, 7]) == [-2, -3]
 
 
 def test_a_step_of_many_log_entries_with_all_keys_in_one_group(client):

@@ -99,7 +99,8 @@ def _digests(metadata: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _type_of(array: FileArray) -> str:
-    return str((array.dtype.metadata or {}).get("name", array.dtype.name))
+    metadata = array.dtype.metadata
+    return str(metadata["name"] if metadata and "name" in metadata else array.dtype.name)
 
 
 def _checked(spec: TableSpec, keys: FileArray | None, weights: FileArray) -> ImportedRows:

@@ -85,7 +85,7 @@ async def spooled(
     """Write pages, in ascending order, to temporary files in `directory`. Raises CheckpointError."""
 
     def append(page: Page) -> int:
-        found = {KEYS: unhashed(page.hashes), LAST_STEP: page.steps, COUNTS: page.blocks}
+        found: dict[str, Any] = {KEYS: unhashed(page.hashes), LAST_STEP: page.steps, COUNTS: page.blocks}
         found |= {name: page.values[:, columns] for name, columns in _value_columns(spec).items()}
         for name, spool in spools.items():
             spool.append(found[name])

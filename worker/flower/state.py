@@ -114,6 +114,14 @@ def _is_code(value: Any) -> bool:
     return inspect.isroutine(value) or isinstance(value, type | functools.partial | logging.Logger)
 
 
+def _mutable(value: Any) -> Iterator[Any]:
+    if isinstance(value, list | set | MutableMapping) or hasattr(value, "__dlpack__"):
+        yield value
+    if isinstance(value, dict | list | tuple):
+        for one in value.values() if isinstance(value, dict) else value:
+            yield from _mutable(one)
+
+
 class StrategyState:
     """Create it before the first round. Attributes that still have their values of that moment are settings: they are
     not stored, so that a resumed run can change them."""
@@ -124,6 +132,8 @@ class StrategyState:
         self._initial = {path: digest([data]) for path, data in self._encoded()}
         self._rebuilt = {path: slot.rebuilt for path, slot in self._slots()}
         self._changed: set[str] = set()
+        self._code = self._functions()
+        self._shared = self._shared_objects()
 
     @property
     def kind(self) -> str:
@@ -146,6 +156,37 @@ class StrategyState:
             except InvalidArgument as error:
                 raise InvalidArgument(error.cause, _hint(slot.key)) from None
 
+    def _attributes(self) -> Iterator[tuple[str, Any]]:
+        for path, values in self._owners().items():
+            yield from ((f"{path}.{key}", value) for key, value in values.items() if key not in self._ignore)
+
+    def _functions(self) -> dict[str, Any]:
+        return {path: value for path, value in self._attributes() if _is_code(value)}
+
+    def _shared_objects(self) -> dict[int, tuple[Any, bytes, str]]:
+        """The mutable objects that are reachable twice, by id: the object, its digest and where it is."""
+        first: dict[int, str] = {}
+        shared = {}
+        for path, value in self._attributes():
+            for one in _mutable(value):
+                if id(one) in first:
+                    shared[id(one)] = one, digest([dumps(one, path)]), f"{first[id(one)]} and {path}"
+                first.setdefault(id(one), path)
+        return shared
+
+    def _check_identities(self) -> None:
+        """A restart makes each attribute a separate copy, and takes functions from the constructor."""
+        code, before, self._shared = self._functions(), self._shared, self._shared_objects()
+        for path in code | self._code:
+            if code.get(path) != self._code.get(path):
+                raise InvalidArgument(
+                    f"{path} is a function that changed during the run", "store a name or number instead"
+                )
+        for key in before.keys() & self._shared.keys():
+            if before[key][1] != self._shared[key][1]:
+                cause = f"{self._shared[key][2]} share an object that is modified in place"
+                raise InvalidArgument(cause, "keep it in one attribute, because a restart restores separate copies")
+
     def capture(self) -> dict[str, Any]:
         """Raises InvalidArgument for an attribute that cannot be stored."""
         slots, owners = dict(self._slots()), {id(values): path for path, values in self._owners().items()}
@@ -162,6 +203,7 @@ class StrategyState:
                     )
                 self._changed.add(path)
                 changed.append((path, owners[id(slot.values)], slot.key, data))
+        self._check_identities()
         generators = {"python": random.getstate(), "numpy": np.random.get_state()}
         return {"initial": self._initial, "changed": changed, **generators}
 

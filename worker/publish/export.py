@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver.worker.checkpoint.files import SAFETENSORS, check_path, replacing
+from paramserver.worker.checkpoint.files import NPZ, SAFETENSORS, check_path, replacing
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import reading
 from paramserver.worker.publish.compression import KEY, Compression, TensorReport, compress, decompress
@@ -49,11 +49,13 @@ def load_weights(path: str | os.PathLike[str]) -> Weights:
         CheckpointError: The file is corrupted, unreadable, or not an export.
     """
     found = Path(os.path.expanduser(path))
+    if found.suffix.lower() == NPZ:
+        raise CheckpointError(f"{str(found)!r} is not an export", "read an .npz file with numpy.load")
     with reading(found):
         file = Contents(np.fromfile(found, np.uint8))
         if KEY not in file.metadata:
             raise CheckpointError(
                 f"{str(found)!r} is not an export, or its header is corrupted",
-                "write it with `paramserver model export`; `paramserver weights publish` reads other files",
+                "write it with `paramserver model export`; read other files with the safetensors package",
             )
         return decompress(file)

@@ -52,7 +52,7 @@ Arrived = TypeVar("Arrived", bound=Target)
 AGAIN_MAX = 8
 """How often a pull reads those blocks again that are more than one version behind its newest."""
 
-ABSENT_HINT = "absent_ranks() says which nobody holds"
+ABSENT_HINT = "absent_ranks() lists the ranks without a worker"
 
 
 @dataclass(slots=True, eq=False)

@@ -87,7 +87,7 @@ class ModuleTables:
             placeholder, trained = module.touched, module.touched.requires_grad
             module._read, module._notify = partial(read, name), partial(notify, name, placeholder)
             placeholder.grad = None
-            attached.callback(vars(module).update, _read=None, _notify=None)
+            attached.callback(module.__dict__.update, _read=None, _notify=None)
             attached.callback(placeholder.requires_grad_().register_hook(partial(_reject_use, name)).remove)
             placeholder.requires_grad_(trained)
         return attached

@@ -39,6 +39,10 @@ def keys_of(table: TableSpec, keys: Any) -> Keys:
             array = np.asarray(keys)
         except ValueError:
             raise InvalidArgument(f"{where}: lists of different lengths", "flatten them into one list") from None
+        if array.dtype.kind == "f":  # NumPy has no integer type for a list with both 1 and 2**64 - 1
+            exact = np.asarray(keys, object)
+            if all(isinstance(key, int) and -(2**63) <= key < 2**64 for key in exact.flat):
+                array = np.array([key % 2**64 for key in exact.flat], np.uint64).reshape(exact.shape)
     if array.size and array.dtype.kind not in "iu":
         received = "strings" if array.dtype.kind in "SU" else str(array.dtype)
         raise InvalidArgument(f"{where}: expected 64-bit integers, received {received}", _KEYS_HINT)

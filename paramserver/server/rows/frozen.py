@@ -64,7 +64,7 @@ class FrozenRows:
     def put(self, old: OldRows) -> None:
         """Use these old contents in place of the live rows. Only without a spill directory."""
         stored = old.rows >= 0
-        part = slice(self.kept, self.kept + np.count_nonzero(stored))
+        part = slice(self.kept, self.kept + int(np.count_nonzero(stored)))
         self._hashes[part], self._steps[part] = old.hashes[stored], old.steps[stored]
         self._values[part] = old.values[stored]
         self._places[old.rows[stored]] = np.arange(part.start + 1, part.stop + 1, dtype=np.int32)

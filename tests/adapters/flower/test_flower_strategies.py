@@ -179,6 +179,22 @@ def test_state_that_cannot_be_stored_is_named(client):
     assert [one.version for one in client.describe("locked").published] == [0]
 
 
+@pytest.mark.parametrize("cause", ["share an object", "function that changed"])
+def test_changes_that_a_restart_would_lose_are_rejected(client, cause):
+    strategy = flwr.FedAvg()
+    strategy.moment, strategy.rule = np.zeros(2), min
+    strategy.moments = [strategy.moment]
+
+    def change(number, arrays):
+        if cause == "share an object":
+            strategy.moment += 1
+        else:
+            strategy.rule = max
+
+    with pytest.raises(InvalidArgument, match=cause):
+        start(Durable(strategy, cause, servers=client), evaluate_fn=change)
+
+
 def test_strategies_that_would_not_be_stored_are_rejected(client):
     class OwnLoop(flwr.FedAvg):
         def start(self, *arguments):
