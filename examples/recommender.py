@@ -19,6 +19,7 @@ import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any, cast
 from urllib.parse import parse_qs, urlsplit
 
 import numpy as np
@@ -53,7 +54,7 @@ def read_ratings(path: Path) -> list[Rating]:
             for words in COLUMNS.values()
         ]
         if None not in named:
-            places, width = named, len(cells)
+            places, width = [place for place in named if place is not None], len(cells)
             continue
         try:
             user, item, stars = (cells[at] for at in places)
@@ -123,7 +124,8 @@ class Recommendations:
     """Follows the tables through their changed rows. Each response is computed from one step."""
 
     def __init__(self, client: paramserver.Client, name: str, ratings: list[Rating], mean: float) -> None:
-        self.names, self.rated, self.mean = {key_of(item): item for item in {one[1] for one in ratings}}, {}, mean
+        self.names, self.mean = {key_of(item): item for item in {one[1] for one in ratings}}, mean
+        self.rated: dict[str, set[str]] = {}
         for user, item, _ in ratings:
             self.rated.setdefault(user, set()).add(item)
         subscriber = paramserver.Subscriber(client, name, copy_tables=True)
@@ -137,10 +139,10 @@ class Recommendations:
                     self.weights = weights
                     self.arrived.notify_all()
 
-    def best(self, user: str) -> dict[str, object]:
+    def best(self, user: str) -> dict[str, Any]:
         """The five best items that the user has not rated. An unknown user gets the best-rated ones."""
         weights, rated = self.weights, self.rated.get(user, ())
-        keys, items = weights.tables["items"].rows()
+        keys, items = cast(paramserver.TableCopy, weights.tables["items"]).rows()
         order = np.argsort(-predict(weights.tables["users"].lookup([key_of(user)]), items, self.mean))
         names = (self.names[key] for key in keys[order[: 5 + len(rated)]].tolist())
         return {"user": user, "items": [name for name in names if name not in rated][:5], "step": weights.version}
@@ -168,7 +170,7 @@ def train_locally(model: paramserver.Model, keys, stars, mean: float, batches, t
         distinct, inverse = keys[:, column].unique(return_inverse=True)
         tables.append(torch.nn.Embedding.from_pretrained(model.tables[name].lookup(distinct), freeze=False))
         numbers.append(inverse)
-    net, numbers = Factors(*tables, mean), torch.stack(numbers, dim=1)
+    net, numbers = Factors(tables[0], tables[1], mean), torch.stack(numbers, dim=1)
     optimizer = torch.optim.Adagrad(net.parameters(), RATE)
     for batch in batches:
         optimizer.zero_grad()
@@ -190,7 +192,7 @@ def main(ratings: list[Rating], epochs: int, fold: int, port: int, compare: bool
     name = f"recommender-{hashlib.sha256(keys.numpy().tobytes() + stars.numpy().tobytes()).hexdigest()[:8]}-{fold}"
 
     tables = [paramserver.torch.Embedding(None, DIM, max_rows=len(column.unique())) for column in keys.T]
-    net = Factors(*tables, mean)
+    net = Factors(tables[0], tables[1], mean)
     with (
         paramserver.connect(timeout=600) as client,
         paramserver.torch.DistributedOptimizer(paramserver.adagrad(RATE), net, name=name, servers=client) as optimizer,

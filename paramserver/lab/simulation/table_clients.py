@@ -62,7 +62,7 @@ class TableWorker(SimulatedWorker):
             def submit_with_rows(absent: Collection[int] = (), buffers: Flat | None = None) -> None:
                 submit(absent, buffers, () if kind is PushKind.SKIP else self._payloads(engine.model, step))
 
-            control.submit = submit_with_rows
+            control.submit = submit_with_rows  # type: ignore[method-assign]
             if not script_submits:
                 control.submit()
             return begin(step, kind, gradient, target, empty, ready, control)
