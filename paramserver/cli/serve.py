@@ -5,6 +5,7 @@ Owns the flags, and what each error is told as. Must not know: HTTP, how weights
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import logging
@@ -48,7 +49,7 @@ FLAGS = (
     Flag(
         "NAME", "name of the published weights or of the model", flags.name_value, metavar="NAME", required=True
     ),
-    flags.SERVERS._replace(required=False),
+    flags.SERVERS,
     Flag(
         "--weights",
         "serve this file from `paramserver model export` without servers; NAME only labels the metrics",
@@ -93,6 +94,13 @@ FLAGS = (
 )  # fmt: skip
 
 
+def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
+    """With --weights, no servers are needed."""
+    if parsed.weights is None:
+        return known
+    return tuple(flag._replace(required=False) if flag is flags.SERVERS else flag for flag in known)
+
+
 def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.server.config import is_loopback, split_address
 
@@ -100,12 +108,6 @@ def run(values: flags.Values, problems: list[str]) -> int:
         one.startswith(("--module", "--data")) for one in problems
     ):
         problems.append("expected --module MODULE:NAME, or --data for a network that `paramserver worker` trains")
-    if not (
-        values["servers"]
-        or values["weights"]
-        or any(one.startswith(("--servers", "--weights", "PARAMSERVER_SERVERS")) for one in problems)
-    ):
-        problems.append("--servers is missing, and PARAMSERVER_SERVERS is not set; or serve an export with --weights")
     if {"cache_rows", "copy_tables"} <= values.given:
         problems.append("--cache-rows cannot be used with --copy-tables, which keeps all rows")
     address = values["listen"]

@@ -124,7 +124,8 @@ def test_compose(machines: Machines) -> None:
     names = [f"server-{node}" for node in NODES]
     ended(machines.start(1, "certs", ["paramserver", *services["certs"]["command"]], {}))
     for node, name in enumerate(names, start=1):
-        machines.start(node, name, ["paramserver", *services[name]["command"]], services[name]["environment"])
+        settings = {key: re.sub(r"\$\{\w+:-(\w+)\}", r"\1", one) for key, one in services[name]["environment"].items()}
+        machines.start(node, name, ["paramserver", *services[name]["command"]], settings)
     machines.await_ready(*names)
     kind, *probe = services["server-2"]["healthcheck"]["test"]
     assert kind == "CMD"
