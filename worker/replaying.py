@@ -17,13 +17,13 @@ from paramserver.wire.buffers import SentBuffers, average
 from paramserver.wire.codecs import Codec, Values
 from paramserver.wire.frames import NO_NORM, PushKind
 from paramserver.wire.gradient_codecs import encode, received
-from paramserver.wire.layout import Layout
+from paramserver.wire.layout import FLOAT, Layout
 from paramserver.wire.listing import shortened
 from paramserver.wire.optimizers.groups import first_scalars, update_block
 from paramserver.wire.optimizers.interface import Update
 from paramserver.wire.plan import Plan
 from paramserver.wire.spec import WEIGHT_MAX, GradientCodec, Mode, Reduction
-from paramserver.wire.tree import tree_sum, weighted
+from paramserver.wire.tree import TreeSum, weighted
 from paramserver.worker.cluster.catalogue import Round, RoundMember
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import InvalidArgument
@@ -98,7 +98,12 @@ def replay(
                 if layout.holds_buffers(block):
                     _average_buffers(layout, block, parts, after)
                     continue
-                total: Values = tree_sum([weighted(found.blocks[block], weight) for found, weight in parts])
+                # An excluded member keeps its place in the tree, which decides how the others are paired.
+                values = (weighted(found.blocks[block], weight) for found, weight in parts)
+                tree = TreeSum(len(one.members))
+                for leaf, member in enumerate(one.members):
+                    tree.add(leaf, next(values) if member.weight else None)
+                total: Values = tree.finish(np.empty(sizes[block], FLOAT))
                 if model.log_codec is not Codec.FP32:
                     total = received(model.log_codec, encode(model.log_codec, np.asarray(total)), sizes[block])
                 place, (slots, scalars) = layout.block_slice(block), state[block]

@@ -53,7 +53,7 @@ class ElasticSteps(WholeSteps):
         """The list says of each block whose contributions it had (E7 listed-rounds)."""
         again = later.round == one.round
         had = (blocks_in(later.before) if again else set(range(self.layout.blocks))) - blocks_in(one.before)
-        listed = tuple((member.weight - 1, member.weight) for member in one.members if member.weight)
+        listed = tuple((member.weight - 1, member.weight) for member in one.members)
         for block in had:
             if (known := self._members.get((one.round, block))) != listed:
                 raise Violated(f"round {one.round}, block {block}: {listed} are listed, {known} contributed")
@@ -71,7 +71,6 @@ class ElasticSteps(WholeSteps):
             raise Violated(f"{what}: only ranks {ranks} contributed")
         # In rounds a member has any free place; its weight says which worker it is.
         members = tuple((view.weights[rank] - 1, view.weights[rank]) if view.weights else (rank, 1) for rank in ranks)
-        members = tuple(member for member in members if member[1])  # E8 excluded-members
         known = self._members.setdefault((result.step, result.block), members)
         if known != members:
             raise Violated(f"{what}: {known} contributed on one replica, {members} on another")

@@ -146,14 +146,15 @@ class Training:
         rate = self.rate_at(step)
         before = self._weights[step]
         after = before.copy()
-        ranks = {rank for block in range(self.layout.blocks) for rank, _ in self.members(step, block)}
+        ranks = {rank for block in range(self.layout.blocks) for rank, weight in self.members(step, block) if weight}
         gradients = {
             rank: rounded(self.codecs.push[rank], self.gradient(rank, step, self.seen(rank, step))) for rank in ranks
         }
         for block, state in enumerate(self._blocks):
             place = self.layout.block_slice(block)
             members = self.members(step, block)
-            kinds = {rank: self.kind(rank, step, block) for rank, _ in members}
+            # E8 excluded-members
+            kinds = {rank: self.kind(rank, step, block) if weight else PushKind.EMPTY for rank, weight in members}
             if PushKind.SKIP in kinds.values():
                 continue
             parts = [

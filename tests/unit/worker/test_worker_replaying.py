@@ -58,3 +58,11 @@ def test_what_cannot_be_made_again(change: dict[str, Any], words: str) -> None:
     given = {"spec": SPEC, "initial": ZEROS, "rounds": [listed(0, {0: 1})], "contribution": delta, **change}
     with pytest.raises(errors.InvalidArgument, match=words):
         paramserver.replay(**given)
+
+
+def test_an_excluded_member_keeps_its_place_in_the_sum() -> None:
+    """The servers compute (nothing + 3) + (2^30 - 2^30). Without the empty leaf, rounding would lose the 3."""
+    values = {1: 3.0, 2: 2.0**30, 3: -(2.0**30)}
+    rounds = [listed(0, {0: 0, 1: 1, 2: 1, 3: 1})]
+    weights = paramserver.replay(SPEC, ZEROS, rounds, lambda _, member: {"w": ZEROS["w"] + values[member]})
+    assert weights["w"][0] == -1
