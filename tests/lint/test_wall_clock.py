@@ -24,6 +24,7 @@ ALLOWED = {
     "paramserver/server/fault_injection/clock.py": "makes the clock jump, in servers started for that",
     "paramserver/lab/chaos/run.py": "dates a result",
     "paramserver/admin/certificates.py": "dates certificates",
+    "paramserver/admin/backup.py": "raises lock tokens by the time since a backup",
     "paramserver/admin/backup_folder.py": "dates backups",
     "paramserver/server/security/clock.py": "access tokens end at a date",
     "paramserver/wire/tls_chain.py": "shows the time when a certificate is out of date",

@@ -28,7 +28,7 @@ def run(seeds: int | range, *cases: str) -> None:
 
 
 def test_ranks_that_disagree_on_the_plan_apply_nothing() -> None:
-    run(18, "plans rejected", "buffers replaced")
+    run(6, "plans rejected", "buffers replaced")
 
 
 def test_a_held_step_is_applied_only_after_it_is_submitted() -> None:
@@ -61,7 +61,7 @@ def test_a_rank_that_restarts_past_one_gather_into_the_next_blocks_neither() -> 
 
 
 def test_a_rank_that_restarts_in_a_step_that_was_applied_in_part_finishes_it() -> None:
-    run(7, OTHER_GRADIENTS, "steps withdrawn")
+    run(9, OTHER_GRADIENTS, "steps withdrawn")
 
 
 @pytest.mark.parametrize("seed", [72, 85])

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import struct
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, field
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.wire.checksum import digest
 from paramserver.wire.layout import Flat
 from paramserver.wire.tables.keys import Hashes, Positions

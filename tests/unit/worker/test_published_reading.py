@@ -205,7 +205,7 @@ def test_who_waits_for_a_long_step_looks_for_it_less_and_less(
     monkeypatch.setattr(subscriber, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
     reader = Subscriber(client, "w")
     engine = SimpleNamespace(model=SimpleNamespace(generation=1))
-    reader._trained = {"w": SimpleNamespace(_engine=engine, pull_later=pull)}
+    reader._trained = {"w": SimpleNamespace(_engine=engine, spec=SimpleNamespace(tensors=["w"]), pull_later=pull)}
     with pytest.raises(DeadlineExceeded):
         reader._result(reader._step(None, 0, (1, 5), 30.0))
     assert looked[-1] == 30.0
