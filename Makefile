@@ -68,7 +68,7 @@ format: install ## Let ruff format and repair what it can
 	$(BIN)/ruff format .
 
 .PHONY: test
-test: ## Lint and all tests except adapters and long seed sweeps (about 9 minutes on two cores)
+test: ## Lint and all tests except adapters and long seed sweeps (about 20 minutes on two cores)
 	@$(MAKE) --no-print-directory --silent --jobs=2 $(STAMP) $(PROTOC_STAMP)
 	@tools/test.sh
 

@@ -132,7 +132,7 @@ def table(stored: dict[str, Any]) -> str:
         for words, runs in stored["seeds"].items()
         for what in runs[0]
     ]
-    return "\n".join(markdown.grid(["Example", "Result", "Seeds 1 to 5", "Mean"], rows))
+    return "\n".join(markdown.grid(["Example", "Result", "Seeds 1 to 5", "Mean"], rows)) if rows else "Not measured."
 
 
 def main() -> None:

@@ -17,7 +17,7 @@ def headline(recipe: Result, figures: Result) -> str:
     links = stored("network")
     shaped = network.speed_against_gloo(links, network.find(links, network.OURS, 4, 6)[0])
     kills = [one for one in faults.series() if one.fault == faults.KILLED]
-    chaos = next(one.stalls_ms for one in kills if one.workload == "chaos")
+    small = next(one.stalls_ms for one in kills if one.workload == "small model")
     stalls = [stall for one in kills for stall in one.stalls_ms]
     return (
         f"- **Training.** A two-layer GPT-2 on two workers runs at {calm:.2f} times the speed of DDP, or {killed:.2f} "
@@ -26,7 +26,8 @@ def headline(recipe: Result, figures: Result) -> str:
         "gloo's all-reduce, which neither replicates nor writes to disk.\n"
         "- **Slow links.** Where [the network is the limit](docs/benchmarks/network.md), four workers with six servers "
         f"and 16 blocks per server reach {shaped:.2f} times the speed of gloo's all-reduce.\n"
-        f"- **Failover.** Killing the leader stalls a 17,226-parameter model for a median of {median(chaos):.0f} ms, "
-        f"and at worst {max(chaos):.0f} ms ({len(chaos)} kills). The worst of all {len(stalls)} kills in "
-        f"[{len(kills)} workloads](docs/benchmarks/faults.md), with models of up to 64 MB, is {max(stalls):.0f} ms."
+        f"- **Failover.** Killing the leader stalls a 17,226-parameter model for a median of {median(small):.0f} ms, "
+        f"and at worst {max(small):.0f} ms ({len(small)} kills). The worst of all {len(stalls)} kills in "
+        f"[{len(kills)} workloads](docs/benchmarks/faults.md), with models of up to 64 MB, is {max(stalls):.0f} ms. "
+        "The other workloads predate a fix for overlapping elections."
     )
