@@ -101,6 +101,6 @@ def check_rank(rank: object, model: ModelSpec | None) -> None:
 def check_version(field: str, value: object) -> None:
     """Check a version or a step. Raises InvalidArgument."""
     if isinstance(value, bool) or not isinstance(value, int):
-        raise InvalidArgument(f"{field} {value!r}", f"expected a Python int from 0 to {VERSION_MAX}")
+        raise InvalidArgument(f"{field} {value!r}", f"expected a whole number from 0 to {VERSION_MAX}, as a Python int")
     if not 0 <= value <= VERSION_MAX:
         raise InvalidArgument(f"{field} {value}", "expected 0 to 2^62 - 1")
