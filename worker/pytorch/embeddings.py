@@ -8,6 +8,7 @@ PyTorch's `zero_grad`, groups, `requires_grad_` and `GradScaler` therefore treat
 from __future__ import annotations
 
 import threading
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Self, TypeAlias
@@ -31,6 +32,7 @@ _NO_WEIGHT = (
     "a table has no weight matrix, because its rows are on the servers: call the module to read rows, and use "
     "init_scale= or from_pretrained() to initialize them"
 )
+_NOT_SAVED = "a state_dict does not contain the rows of embedding tables; save them with optimizer.model.save(path)"
 _UNWRAPPED = ("", "_orig_mod", "_checkpoint_wrapped_module")
 
 Counts: TypeAlias = npt.NDArray[np.int64]
@@ -171,12 +173,15 @@ class TableModule(torch.nn.Module):
         super().register_parameter(name, param)
 
     def _save_to_state_dict(self, *_: Any, **__: Any) -> None:
-        """The rows are in the servers' checkpoints."""
+        warnings.warn(_NOT_SAVED, stacklevel=1)
 
     def _load_from_state_dict(self, state_dict: Mapping[str, Any], prefix: str, *arguments: Any) -> None:
         if prefix + "weight" in state_dict:
             errors: list[str] = arguments[-1]
             errors.append(f"{prefix}weight cannot be loaded: {_NO_WEIGHT}")
+        else:
+            missing: list[str] = arguments[-3]
+            missing.append(f"{prefix}weight ({_NOT_SAVED}; pass strict=False to load only the dense weights)")
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"_read": None, "_notify": None}

@@ -213,7 +213,11 @@ def test_any_key_works_with_named_parameters_and_an_optimizer_of_paramserver(cli
         serving = copy.deepcopy(net)
         with pytest.raises(FailedPrecondition, match="not connected"):
             serving["ids"](keys)
-        serving.load_state_dict(net.state_dict())
+        with pytest.warns(UserWarning, match="does not contain the rows"):
+            dense = net.state_dict()
+        with pytest.raises(RuntimeError, match=r"ids\.weight .*optimizer\.model\.save.*strict=False"):
+            serving.load_state_dict(dense)
+        serving.load_state_dict(dense, strict=False)
         attach_tables(serving, optimizer.model.tables)
         assert torch.equal(serving["ids"](keys), net["ids"](keys))
         assert optimizer.model.tables["ids"].lookup([-1]).tolist() == [[0] * DIM]
