@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -103,6 +104,19 @@ def test_a_checkpoint_keeps_half_a_push_and_the_next_worker_completes_it(cluster
     assert (successor.tables["ids"].lookup(KEYS) == before).all()
     push(successor).result()
     assert (successor.tables["ids"].lookup(KEYS) == [2, 1, 0]).all()
+
+
+def test_a_stored_half_push_passes_through_a_backup_and_is_completed(tmp_path):
+    options, directory = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "3")), str(tmp_path / "backup")
+    with Cluster(1, options=options) as old, paramserver.connect(old.endpoints, timeout=100) as client:
+        client.load(Path(__file__).parents[1] / "compat" / "checkpoint-6-async.npz", name="stored")
+        assert old.command("backup", "create", directory, timeout_s=100).returncode == 0
+    with Cluster(1, options=options) as new, paramserver.connect(new.endpoints, timeout=100) as client:
+        assert new.command("backup", "restore", directory, timeout_s=100).returncode == 0
+        successor = client.model("stored", rank=1)
+        assert 0 < successor.tables["ids"].lookup(KEYS)[:, 1].sum() < len(KEYS)
+        assert push(successor).result()["w"].tolist() == [2, 1, 0]
+        assert (successor.tables["ids"].lookup(KEYS) == [2, 1, 0]).all()
 
 
 def test_pushes_in_turn_equal_the_reference_with_one_step_per_push(client):
