@@ -95,7 +95,8 @@ def check_rank(rank: object, model: ModelSpec | None) -> None:
                 f"expected 0 to {ranks - 1}, or mode=paramserver.bsp(elastic=True) or paramserver.asp()",
             )
     elif isinstance(rank, bool) or not isinstance(rank, int) or not 0 <= rank < ranks:
-        raise InvalidArgument(f"rank {rank!r}", f"expected 0 to {ranks - 1}")
+        more = "" if model is None else f", because the model has ranks={ranks}"
+        raise InvalidArgument(f"rank {rank!r}", f"expected 0 to {ranks - 1}{more}")
 
 
 def check_version(field: str, value: object) -> None:

@@ -248,7 +248,8 @@ def run_command(command: Command, words: list[str]) -> int:
             [f"`paramserver {command.name}` needs Linux, and this system is {sys.platform}"],
             "run it on Linux or in a container (deploy/compose.yaml); the client library and its commands work here",
         )
-    if example and not rest and ("--" in words or not getattr(module, "COMMAND_IS_OPTIONAL", False)):
+    stray = unknown and not unknown[0].startswith("-")
+    if example and not rest and ("--" in words or stray or not getattr(module, "COMMAND_IS_OPTIONAL", False)):
         raise UsageProblems(["no command to run: put it after --"], f"example: {example}")
     elsewhere = getattr(module, "elsewhere", None)  # of those that have more settings than flags
     told, wrong = elsewhere(parsed) if elsewhere is not None else ({}, [])

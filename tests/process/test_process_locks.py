@@ -226,6 +226,8 @@ def test_the_command_gets_the_token_and_returns_its_exit_code(cluster, client):
     )
     missing = locked(cluster, "missing", "--", "no-such-program")
     holding = locked(cluster, "holding")
+    without_dashes = locked(cluster, "forgot", "echo", "hi")
+    assert (without_dashes.wait(60), "put it after --" in without_dashes.output()) == (2, True)
     with client.lock("busy"):
         busy = locked(cluster, "busy", "--timeout", "0", "--", "true")
         assert (busy.wait(60), "held by tester" in busy.output()) == (3, True)

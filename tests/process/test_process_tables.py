@@ -159,7 +159,7 @@ def test_bad_models_and_lookups_are_rejected(client):
         opened(client, "invalid", tables={"ids": table(dim=16_384, max_rows=10**9)})
     assert "invalid" not in [one.name for one in client.models()]
     model = opened(client, "lookups")
-    with pytest.raises(errors.SpecMismatch, match=r"tables.*max_rows=10000.*max_rows=5\b"):
+    with pytest.raises(errors.SpecMismatch, match=r"has tables\['\w+'\].max_rows 10000.*max_rows 5\b"):
         opened(client, "lookups", tables={"ids": table(max_rows=5)})
     with pytest.raises(KeyError, match="no table 'users'"):
         model.tables["users"]

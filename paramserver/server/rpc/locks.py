@@ -75,7 +75,10 @@ class LocksService:
         meeting = await self._leader.barriers.arrive(arrival, request.wait_ms)
         if meeting is None:
             return pb.ArriveResponse(passed=True)
-        present = [one.client for one in meeting.arrivals if one.step >= request.step]
+        # The caller's earlier call stays in the meeting for a moment after its timeout, and cannot echo the roll.
+        live = (one for one in meeting.arrivals if one.client != arrival.client or one.roll == meeting.roll)
+        others = (one for one in live if one.party != arrival.party and one.step >= request.step)
+        present = sorted([arrival.client, *(one.client for one in others)])
         return pb.ArriveResponse(roll=meeting.roll, arrived=len(present), clients=listed(present, ", "))
 
     async def list_all(self, _: pb.ListLocksRequest, context: Context = None) -> pb.ListLocksResponse:

@@ -203,6 +203,14 @@ async def test_a_party_that_died_does_not_count_with_its_replacement(desk: Desk)
 
 
 @at_a_desk
+async def test_a_call_that_is_repeated_after_a_timeout_is_reported_once(desk: Desk) -> None:
+    await desk.arrive("other", parties=3)
+    await desk.answer("first call", parties=3, client="rank")
+    response = await desk.arrive("second call", parties=3, client="rank")
+    assert (response.arrived, response.clients) == (2, "other, rank")
+
+
+@at_a_desk
 async def test_a_party_at_a_later_step_counts_for_an_earlier_one(desk: Desk) -> None:
     await desk.arrive("ahead", step=6)
     await desk.answer("behind")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import fields
 from enum import IntEnum
 
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.wire.tables.spec import TableSpec
 
 
 def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
@@ -24,10 +26,10 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
             "block_bytes",
             "log_codec",
             "param_groups",
-            "tables",
         )
         if (here := getattr(existing, field)) != (there := getattr(asked, field))
     ]
+    differences += _tables(existing.tables, asked.tables)
     if existing.tensors != asked.tensors:
         pairs = zip(existing.tensors, asked.tensors, strict=False)
         first = next((i for i, (here, there) in enumerate(pairs) if here != there), None)
@@ -45,6 +47,18 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
         received=received,
         hint="open the model with its original spec, or use another name",
     )
+
+
+def _tables(existing: tuple[TableSpec, ...], asked: tuple[TableSpec, ...]) -> list[tuple[str, str, str]]:
+    names = [tuple(repr(table.name) for table in tables) for tables in (existing, asked)]
+    if names[0] != names[1]:
+        return [("tables", _shown(names[0]), _shown(names[1]))]
+    return [
+        (f"tables[{old.name!r}].{field.name}", str(here), str(there))
+        for old, new in zip(existing, asked, strict=True)
+        for field in fields(TableSpec)
+        if (here := getattr(old, field.name)) != (there := getattr(new, field.name))
+    ]
 
 
 def _shown(value: object) -> str:
