@@ -7,17 +7,19 @@ are a u64 count per table, followed by the hashes of all tables.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.wire.codecs import Codec, first_beyond
+from paramserver.wire.layout import FLOAT
 from paramserver.wire.spec import BLOCK_BYTES_MIN, TABLES_MAX
-from paramserver.wire.tables.batches import Batch
-from paramserver.wire.tables.keys import Hashes, unhashed
+from paramserver.wire.tables.batches import Batch, rows_in
+from paramserver.wire.tables.keys import HASH, Hashes, check_hashes, unhashed
 from paramserver.wire.tables.spec import TableSpec
 
 STEP_BYTES_MAX = 256 << 20
@@ -50,18 +52,62 @@ def pack(batches: Batches) -> list[Bytes]:
 
 def unpack(tables: Sequence[TableSpec], buckets: Sequence[range], data: memoryview) -> list[Batch | None]:
     """The batches, as views of `data`. Raises ValueError unless they are sorted and within each table's `buckets`."""
+    spans = _spans(tables, data, len(data))
+    return [
+        None if span is None else Batch.decode(table, data[span], owned)
+        for table, owned, span in zip(tables, buckets, spans, strict=True)
+    ]
+
+
+def unpack_pieces(
+    tables: Sequence[TableSpec], buckets: Sequence[range], pieces: Sequence[Bytes]
+) -> list[list[Batch] | None]:
+    """Like `unpack` of the joined pieces, with each table's batch in consecutive parts. Of the gradients, only the rows
+    that span two pieces are copied."""
+    views, ends = [memoryview(piece) for piece in pieces], list(accumulate(map(len, pieces), initial=0))
+
+    def read(start: int, stop: int) -> memoryview:
+        numbers = range(bisect_right(ends, start) - 1, min(bisect_left(ends, stop), len(views)))
+        parts = [views[number][max(0, start - ends[number]) : stop - ends[number]] for number in numbers]
+        return parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
+
+    def batches(table: TableSpec, owned: range, span: slice) -> list[Batch]:
+        count, size = rows_in(table, span.stop - span.start), 4 * table.dim
+        first = span.start + _WORD * count
+        last = first + size * count
+        hashes, counts = np.frombuffer(read(span.start, first), HASH).copy(), np.frombuffer(read(last, span.stop), "u1")
+        check_hashes(table, hashes, owned)
+        inner = {(end - first + up) // size for end in ends if first < end < last for up in (0, size - 1)}
+        return [
+            Batch(
+                hashes[start:stop],
+                np.frombuffer(read(first + size * start, first + size * stop), FLOAT).reshape(-1, table.dim),
+                counts[start:stop] if table.counted else None,
+            )
+            for start, stop in pairwise(sorted({0, count, *inner}))
+        ]
+
+    spans = _spans(tables, read(0, _WORD * len(tables)), ends[-1])
+    return [
+        None if span is None else batches(table, owned, span)
+        for table, owned, span in zip(tables, buckets, spans, strict=True)
+    ]
+
+
+def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[slice | None]:
+    """Where each table's batch is among the `total` bytes that start with `head`. Raises ValueError."""
     at = _WORD * len(tables)
-    if len(data) < at:
-        raise ValueError(f"{len(data)} bytes cannot hold the lengths of {len(tables)} tables")
-    batches: list[Batch | None] = []
-    for table, owned, size in zip(tables, buckets, np.frombuffer(data, "<i8", len(tables)).tolist(), strict=True):
-        if not _ABSENT <= size <= len(data) - at:
-            raise ValueError(f"table {table.name!r} has a length of {size} bytes, and {len(data) - at} are left")
-        batches.append(None if size == _ABSENT else Batch.decode(table, data[at : at + size], owned))
+    if total < at:
+        raise ValueError(f"{total} bytes cannot hold the lengths of {len(tables)} tables")
+    spans: list[slice | None] = []
+    for table, size in zip(tables, np.frombuffer(head, "<i8", len(tables)).tolist(), strict=True):
+        if not _ABSENT <= size <= total - at:
+            raise ValueError(f"table {table.name!r} has a length of {size} bytes, and {total - at} are left")
+        spans.append(None if size == _ABSENT else slice(at, at + size))
         at += 0 if size == _ABSENT else size + -size % _WORD
-    if at != len(data):
-        raise ValueError(f"the tables have {at} bytes, not {len(data)}")
-    return batches
+    if at != total:
+        raise ValueError(f"the tables have {at} bytes, not {total}")
+    return spans
 
 
 def first_non_finite(batch: Batch) -> tuple[int, float] | None:

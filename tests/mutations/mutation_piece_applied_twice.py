@@ -7,7 +7,7 @@ from paramserver.server.shard.commands import UpdateBlock
 from paramserver.server.shard.state import Published
 from paramserver.server.table.commands import UpdateRows
 from paramserver.server.table.shard import TableShard
-from paramserver.wire.table_frames import unpack
+from paramserver.wire.table_frames import joined, unpack
 
 NAME = "piece_applied_twice"
 HAZARD = "31: a piece of a table's update that a new leader logs again is applied twice (T2)"
@@ -26,16 +26,16 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
             repeated[self] = command
         return update(self, index, command)
 
-    def add_repeats(self: TableShard, command: UpdateRows, rows: memoryview) -> None:
+    def add_repeats(self: TableShard, command: UpdateRows, rows: list[memoryview]) -> None:
         again = repeated.pop(self, None)
         if again is not None and again.update_id == command.update_id:
-            copy = np.array(rows)
+            copy = np.array(joined(rows))
             batches = unpack(self.info.create.spec.tables, self._buckets, copy.data)
             start = copy.ctypes.data + again.piece * self.info.create.spec.block_bytes
             for flat in (batch.gradients.reshape(-1) for batch in batches if batch is not None):
                 first = (start - flat.ctypes.data) // 4
                 flat[max(first, 0) : max(first + len(again.rows) // 4, 0)] *= 2
-            rows = copy.data
+            rows = [copy.data]
         apply_rows(self, command, rows)
 
     monkeypatch.setattr(TableShard, "update", remember_repeats)

@@ -32,7 +32,7 @@ from paramserver.wire.norms import clip_divisor
 from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.plan import decode_plan, table_rates
 from paramserver.wire.protos import View as RankView
-from paramserver.wire.table_frames import Bytes, joined, unpack
+from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
 from paramserver.wire.tables.keys import Hashes
 from paramserver.wire.tables.pages import Page
 
@@ -109,7 +109,7 @@ class TableShard(Shard):
         if len(pieces) < command.pieces:
             self._pieces[sender] = pieces
             return self.published[index]
-        self.apply_rows(command, joined([pieces[number].rows for number in range(command.pieces)]))
+        self.apply_rows(command, [pieces[number].rows for number in range(command.pieces)])
         return self._next_version(None if command.grouped is None else command.norm, command.contributors)
 
     def _sender(self, contributors: int) -> int:
@@ -128,11 +128,11 @@ class TableShard(Shard):
             self._pieces = {}  # they can no longer be completed, and their rank may never push again
         super().set_view(view)
 
-    def apply_rows(self, command: UpdateRows, rows: memoryview) -> None:
+    def apply_rows(self, command: UpdateRows, rows: Sequence[Bytes]) -> None:
         """Advance every store by one step. Raises `CommandError` before any change."""
         spec = self.info.create.spec
         try:
-            plan, batches = decode_plan(command.plan, spec), unpack(spec.tables, self._buckets, rows)
+            plan, batches = decode_plan(command.plan, spec), unpack_pieces(spec.tables, self._buckets, rows)
         except (Refusal, ValueError) as error:
             raise CommandError(str(error)) from None
         divisor = float(self.info.divisor)
@@ -143,7 +143,7 @@ class TableShard(Shard):
             if batch is None:
                 store.skip()
             else:
-                store.apply([batch], divisor, rate)
+                store.apply(batch, divisor, rate)
 
     def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> Published:
         if index != self._part:

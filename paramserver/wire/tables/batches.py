@@ -55,9 +55,7 @@ class Batch:
     def decode(cls, spec: TableSpec, buffer: Buffer, buckets: range | None = None) -> Batch:
         """The batch that `buffers` encoded, without a copy. Raises ValueError."""
         data = np.frombuffer(buffer, np.uint8)
-        count, rest = divmod(len(data), row_bytes(spec))
-        if rest:
-            raise ValueError(f"table {spec.name!r}: {len(data)} bytes are not rows of {spec.dim} values with keys")
+        count = rows_in(spec, len(data))
         hashes, end = data[: 8 * count].view(HASH), (8 + 4 * spec.dim) * count
         check_hashes(spec, hashes, buckets)
         gradients = data[8 * count : end].view(FLOAT).reshape(count, spec.dim)
@@ -74,6 +72,14 @@ class Batch:
 def row_bytes(spec: TableSpec) -> int:
     """The size of one key in an encoded batch."""
     return 8 + 4 * spec.dim + spec.counted
+
+
+def rows_in(spec: TableSpec, size: int) -> int:
+    """The number of keys in an encoded batch of this size. Raises ValueError."""
+    count, rest = divmod(size, row_bytes(spec))
+    if rest:
+        raise ValueError(f"table {spec.name!r}: {size} bytes are not rows of {spec.dim} values with keys")
+    return count
 
 
 def joined(spec: TableSpec, pieces: Sequence[Batch]) -> Batch:

@@ -5,6 +5,7 @@ import pytest
 
 import paramserver
 from paramserver.errors import InvalidArgument
+from paramserver.wire import table_frames as frames
 from paramserver.wire.norms import combined
 from paramserver.wire.tables.batches import Batch, joined, merged, norms
 from paramserver.wire.tables.keys import cut, distinct, hashed, initial_rows, unhashed
@@ -124,3 +125,17 @@ def test_a_batch_is_decoded_or_rejected(admit_after):
     for bad, buckets in ((data[:-1], None), (data[8:16] + data[8:], None), (data, range(1, 8)), (data, range(7))):
         with pytest.raises(ValueError, match="table 'ids'"):
             Batch.decode(spec, bad, buckets)
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 20, 64, 500, 10**6])
+def test_pieces_that_end_anywhere_unpack_like_their_concatenation(piece_bytes):
+    draw = np.random.default_rng(piece_bytes)
+    specs = [spec_of(), spec_of(1, admit_after=2), spec_of(), spec_of(3), spec_of(40, admit_after=3)]
+    batches = [drawn(specs[0], draw), drawn(specs[1], draw), None, Batch.empty(specs[3]), drawn(specs[4], draw, 20)]
+    pieces, buckets = [one.data for one in frames.cut(frames.pack(batches), piece_bytes)], [range(8)] * len(specs)
+    found = frames.unpack_pieces(specs, buckets, pieces)
+    again = [None if parts is None else joined(spec, parts) for spec, parts in zip(specs, found, strict=True)]
+    assert b"".join(frames.pack(again)) == b"".join(pieces)
+    for bad, owned in (pieces[:-1], buckets), ([*pieces, bytes(8)], buckets), (pieces, [range(1)] * len(specs)):
+        with pytest.raises(ValueError, match="table"):
+            frames.unpack_pieces(specs, owned, bad)
