@@ -10,7 +10,6 @@ import json
 import math
 import os
 import struct
-import tempfile
 import weakref
 import zipfile
 from collections.abc import Iterator, Mapping
@@ -22,10 +21,10 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
+from paramserver.wire.scratch_file import SYNC_BYTES, ScratchFile
 from paramserver.worker.errors import CheckpointError
 
 SLICE_BYTES = 4 << 20
-SYNC_BYTES = 8 << 20
 HEADER_BYTES_MAX = 100_000_000
 """The limit of the safetensors library."""
 DTYPES = {
@@ -65,7 +64,7 @@ class OpenFile:
 class FileArray:
     """A C-ordered array at `offset` in a file."""
 
-    file: OpenFile
+    file: OpenFile | ScratchFile
     offset: int
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
@@ -111,16 +110,14 @@ class Spool:
     """Collects the rows of an array in an unnamed file in `directory`. Raises OSError."""
 
     def __init__(self, directory: Path, row_shape: tuple[int, ...], dtype: npt.DTypeLike) -> None:
-        with tempfile.TemporaryFile(dir=directory) as file:
-            self._file = OpenFile(file)
+        self._file = ScratchFile(directory)
         self._row_shape, self._dtype, self._rows = row_shape, np.dtype(dtype), 0
         self.digest = xxhash.xxh3_128()
 
     def append(self, rows: npt.NDArray[Any]) -> None:
         data = np.ascontiguousarray(rows, self._dtype).reshape(-1).view(np.uint8).data
         self.digest.update(data)
-        while len(data):
-            data = data[os.write(self._file.number, data) :]
+        self._file.append(data)
         self._rows += len(rows)
 
     def array(self) -> FileArray:

@@ -8,10 +8,7 @@ kept, which includes any row that changed while it was reading.
 from __future__ import annotations
 
 import mmap
-import os
-import tempfile
 from pathlib import Path
-from typing import IO
 
 import numpy as np
 import numpy.typing as npt
@@ -20,6 +17,7 @@ from paramserver.server.rows.arrays import RowArrays
 from paramserver.server.rows.memory import reserved
 from paramserver.server.rows.state import OldRows
 from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.scratch_file import ScratchFile
 from paramserver.wire.tables.keys import HASH, Hashes, Positions, as_items, taken
 from paramserver.wire.tables.pages import STEP
 
@@ -41,7 +39,7 @@ class FrozenRows:
         self._steps: npt.NDArray[np.int64] = reserved((used,), STEP)
         in_memory = used if spill is None else min(used, MEMORY_BYTES // self._row_bytes)
         self._values: Flat = reserved((in_memory, live.spec.width), FLOAT)
-        self._file: IO[bytes] | None = None
+        self._file: ScratchFile | None = None
         self.kept = 0
 
     def keep(self, rows: Positions, from_hash: int) -> None:
@@ -72,10 +70,8 @@ class FrozenRows:
 
     def _append(self, values: Flat) -> None:
         if self._file is None:
-            self._file = tempfile.TemporaryFile(dir=self._spill, buffering=0)  # noqa: SIM115
-        data = values.reshape(-1).view(np.uint8).data
-        while len(data):
-            data = data[os.write(self._file.fileno(), data) :]
+            self._file = ScratchFile(self._spill)
+        self._file.append(values.reshape(-1).view(np.uint8).data)
 
     def keys(self, rows: Positions | slice) -> tuple[Hashes, npt.NDArray[np.int64]]:
         """The hashes and steps of these rows."""
@@ -94,7 +90,7 @@ class FrozenRows:
             assert self._file is not None
             far = places[~near] - len(self._values)
             size = (int(far.max()) + 1) * self._row_bytes
-            with mmap.mmap(self._file.fileno(), size, access=mmap.ACCESS_READ) as mapping:
+            with mmap.mmap(self._file.number, size, access=mmap.ACCESS_READ) as mapping:
                 as_items(values)[changed[~near]] = np.frombuffer(mapping, f"V{self._row_bytes}")[far]
         return values
 
@@ -102,8 +98,3 @@ class FrozenRows:
         places = self._places[rows].copy()
         changed = np.flatnonzero(places)
         return changed, places[changed] - np.int32(1)
-
-    def __del__(self) -> None:
-        # Not when the view closes: a reader in another thread may still be using the file.
-        if self._file is not None:
-            self._file.close()
