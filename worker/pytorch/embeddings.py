@@ -179,9 +179,9 @@ class TableModule(torch.nn.Module):
         if prefix + "weight" in state_dict:
             errors: list[str] = arguments[-1]
             errors.append(f"{prefix}weight cannot be loaded: {_NO_WEIGHT}")
-        else:
+        elif self._read is None:
             missing: list[str] = arguments[-3]
-            missing.append(f"{prefix}weight ({_NOT_SAVED}; pass strict=False to load only the dense weights)")
+            missing.append(f"{prefix}weight ({_NOT_SAVED}; call attach_tables first, or pass strict=False)")
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"_read": None, "_notify": None}
@@ -357,14 +357,17 @@ def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
     """Connect the `Embedding` and `EmbeddingBag` modules in `module` to existing tables, for inference.
 
     Args:
-        module: A module with the structure of the one that is trained. Load its dense weights separately.
+        module: A module with the structure of the one that is trained. Load its dense weights afterwards.
         tables: `weights.tables` of a version that a `Subscriber` returned, or `model.tables`.
 
     Raises:
-        InvalidArgument: A table is missing, or has another width.
+        InvalidArgument: The module has no tables, or a table is missing or has another width.
         FailedPrecondition: A `DistributedOptimizer` is training the module.
     """
-    found = tables_in(module)
+    if not (found := tables_in(module)):
+        raise InvalidArgument("the module has no tables", "use paramserver.torch.Embedding or EmbeddingBag in it")
+    if not all(hasattr(one, "lookup") for one in tables.values()):
+        raise InvalidArgument(f"tables: received {type(tables).__name__}", "pass weights.tables or model.tables")
     for name, one in found.items():
         check_free(name, one)
         if name not in tables or tables[name].spec.dim != one.embedding_dim:

@@ -217,8 +217,8 @@ def test_any_key_works_with_named_parameters_and_an_optimizer_of_paramserver(cli
             dense = net.state_dict()
         with pytest.raises(RuntimeError, match=r"ids\.weight .*optimizer\.model\.save.*strict=False"):
             serving.load_state_dict(dense)
-        serving.load_state_dict(dense, strict=False)
         attach_tables(serving, optimizer.model.tables)
+        serving.load_state_dict(dense)
         assert torch.equal(serving["ids"](keys), net["ids"](keys))
         assert optimizer.model.tables["ids"].lookup([-1]).tolist() == [[0] * DIM]
 
@@ -267,6 +267,8 @@ def test_what_cannot_work_is_rejected_by_name(client):
         "which DiLoCo does not": lambda: DiLoCo(net, sgd(net), name="never", servers=client),
         "or a process group does not": lambda: distributed(client, sgd(net), net, process_group=object()),
         "no table 'ids' of width 4": lambda: attach_tables(net, {}),
+        "the module has no tables": lambda: attach_tables(Net(False), {}),
+        "pass weights.tables": lambda: attach_tables(net, net.head.state_dict()),
     }.items():
         with pytest.raises(InvalidArgument, match=message):
             attempt()
