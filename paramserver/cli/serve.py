@@ -89,7 +89,7 @@ FLAGS = (
         1.0,
         "SECONDS",
     ),
-    Flag("--copy-tables", "keep complete embedding tables in memory, at the same step as the dense weights"),
+    Flag("--copy-tables", "keep complete embedding tables in memory, read together with the dense weights"),
     Flag("--timeout", "seconds to wait for the servers to respond", flags.number(0.1, 86_400), 30.0, "SECONDS"),
 )  # fmt: skip
 

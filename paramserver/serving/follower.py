@@ -66,7 +66,7 @@ class Follower:
     @property
     def problem(self) -> str:
         """Why no versions can arrive although the servers are running. Empty during an outage."""
-        return self._rejected or self._pull_failed
+        return self._rejected or self._pull_failed or (self._replicas.problem if self._replicas.rows_lost else "")
 
     @property
     def lag(self) -> float:

@@ -16,6 +16,7 @@ from typing import Any
 
 from paramserver.serving.predictors import Maker, Predict
 from paramserver.worker.publish.subscriber import Weights
+from paramserver.worker.publish.table_readers import CachedTable
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,8 @@ class Replica:
     predict: Predict
     tensors: object = field(default=None, repr=False)
     """Equal for versions with the same tensor names, shapes and dtypes."""
+    caches: tuple[CachedTable, ...] = field(default=(), repr=False)
+    """They are shared by all versions until the model is replaced, and then stop working."""
 
 
 class CannotUse(Exception):
@@ -61,6 +64,7 @@ class Replicas:
         self._candidate: Replica | None = None
         self._taken: tuple[int, int, str] | None = None
         self._loading = False
+        self._caches: tuple[CachedTable, ...] = ()
 
     @property
     def serving(self) -> Replica | None:
@@ -73,6 +77,12 @@ class Replicas:
         """Whether the newest version that was received is being served."""
         return self._working is not None and not self._loading and not self.problem
 
+    @property
+    def rows_lost(self) -> bool:
+        """Whether the served version reads its rows from a model that was replaced."""
+        serving = self.serving
+        return bool(self.problem and serving is not None and serving.caches and serving.caches != self._caches)
+
     def take(self, weights: Weights) -> None:
         """Load a version. The same version may arrive again after a reconnection."""
         if self._taken == (weights.epoch, weights.version, weights.digest):
@@ -80,8 +90,9 @@ class Replicas:
         self._taken = (weights.epoch, weights.version, weights.digest)
         with self._lock:
             self._loading, self._candidate, self.pulled = True, None, weights.version
+            self._caches = caches = tuple(one for one in weights.tables.values() if isinstance(one, CachedTable))
         try:
-            replica = Replica(weights.version, weights.epoch, self._make(weights), _tensors(weights))
+            replica = Replica(weights.version, weights.epoch, self._make(weights), _tensors(weights), caches)
         except (Exception, SystemExit) as error:  # the thread has to survive both
             self._report(weights.version, error)
             if self._working is None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import json
 import sys
 import threading
@@ -25,6 +27,15 @@ KEYS = np.arange(-50, 400)
 PREDICTOR = """
 def predict(weights, keys):
     return (weights.tables["ids"].lookup(keys)[:, 0] + 100 * weights["w"][0]).tolist()
+
+
+class Picky:
+    def __init__(self, weights):
+        assert weights["w"][0] < 1
+        self.table = weights.tables["ids"]
+
+    def __call__(self, keys):
+        return self.table.lookup(keys)
 """
 
 
@@ -129,6 +140,51 @@ def test_serve_follows_the_tables(cluster, client, tmp_path, port, flags):
     assert posted(port, "[1, 2]")[1]["predictions"] == [-1, 0]
     assert posted(port, '["a"]')[0] == 400
     assert child.terminate(60) == 0
+
+
+def test_serve_is_not_ready_when_it_keeps_a_version_whose_rows_are_gone(cluster, client, tmp_path, port):
+    with opened(client, "replaced") as model:
+        model.save(tmp_path / "rejected.npz")
+        model.push_pull(ONES, rows=ones([1])).result()
+    (tmp_path / "rows.py").write_text(PREDICTOR)
+    command = [sys.executable, "-m", "paramserver", "serve", "replaced", "--module", "rows:Picky", "--cache-rows", "0"]
+    command += ["--listen", f"127.0.0.1:{port}", "--servers", cluster.endpoints]
+    child = cluster.start_child("replaced", command, {"PYTHONPATH": str(tmp_path)})
+    await_ready(child)
+    client.load(tmp_path / "rejected.npz")
+
+    def readiness():
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+            connection.request("GET", "/readyz")
+            return connection.getresponse().status
+
+    wait_for(lambda: readiness() == 503, "a process that is not ready", 60)
+    status, response = posted(port, "[1]")
+    assert (status, "was deleted or replaced" in str(response)) == (503, True)
+    assert child.terminate(60) == 0
+
+
+def test_a_timeout_of_a_copy_names_what_it_waits_for(cluster, client, tmp_path):
+    model = opened(client, "waiting")
+    rare = paramserver.Subscriber(client, "waiting", copy_tables=True, refresh_interval=1e6)
+    rare.pull()
+    wait_for(lambda: "refresh_interval of 1e+06 s" in timed_out(rare), "that cause", 60)
+    with ThreadPoolExecutor(1) as pool, paramserver.connect(cluster.endpoints, timeout=100) as other:
+        saving = pool.submit(other.save, "waiting", tmp_path / "later.npz", step=1)
+        try:
+            eager = paramserver.Subscriber(client, "waiting", copy_tables=True, refresh_interval=0)
+            wait_for(lambda: "waiting for another save" in timed_out(eager), "that cause", 60)
+        finally:
+            model.push_pull(ONES, rows=ones([1])).result()
+            saving.result()
+
+
+def timed_out(subscriber):
+    try:
+        subscriber.pull(timeout=0.5)
+    except errors.DeadlineExceeded as error:
+        return str(error)
+    return ""
 
 
 def test_commands_that_write_only_dense_weights_reject_tables(cluster, client, tmp_path):

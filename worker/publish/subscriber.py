@@ -337,7 +337,7 @@ class Subscriber:
     """Reads complete versions of published weights, or of a model that is trained on the servers.
 
     A subscriber needs no lease and no `close()`, and any number of them can read the same name. It never returns an
-    older version after a newer one, unless you request that version.
+    older version after a newer one, unless you request that version or the model is replaced.
 
     Example:
         ```python
@@ -366,7 +366,8 @@ class Subscriber:
             refresh_interval: The seconds for which a cached row is used, which is its maximum staleness. With
                 `copy_tables`, the minimum time between two versions.
             copy_tables: Keep all rows in memory instead, so that each version has the rows and the dense weights of
-                one step. Only changed and evicted rows are transferred. It needs a worker's token.
+                one step, unless training is asynchronous. Only changed and evicted rows are transferred. It needs a
+                worker's token.
 
         Raises:
             InvalidArgument: An argument is invalid.
@@ -518,9 +519,9 @@ class Subscriber:
                 weights.tables = tables
                 return weights
             now = time.monotonic()
-            if now >= end:
-                raise DeadlineExceeded(f"pull of {self.name!r}", "", why="there is no newer step yet")
-            yield min(max(LOOK_S, (now - began) / 4), LOOK_S_MAX, end - now)
+            yield max(0.0, min(max(LOOK_S, (now - began) / 4), LOOK_S_MAX, end - now))
+            if time.monotonic() >= end:
+                raise DeadlineExceeded(f"pull of {self.name!r} timed out", "", why="there is no newer step yet")
 
     def _round(
         self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float

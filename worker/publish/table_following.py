@@ -21,7 +21,7 @@ from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.checkpoint.blocks import Pages
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.consistency import LINEARIZABLE
-from paramserver.worker.errors import Gone, InvalidArgument
+from paramserver.worker.errors import Closed, Gone, InvalidArgument
 from paramserver.worker.futures import Future
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.table_readers import CachedTable, TableCopy, TableReader
@@ -67,18 +67,27 @@ class TableFollowing:
             if not self._copies:
                 return dense, self._tables
             async with self._turn:
+                self._saver = None
                 await asyncio.sleep(self._updated_s + self._refresh_s - time.monotonic())
                 return await self._update(model)
 
         return model._calls.start(work(), timeout, f"reading the tables of {model.name!r}", self._why)
 
     def _why(self) -> str:
-        return "" if self._saver is None else self._saver.why()
+        if self._saver is not None:
+            return self._saver.why()
+        return f"a copy is updated only once per refresh_interval of {self._refresh_s:g} s" if self._copies else ""
 
     def _caches(self, model: Model) -> dict[str, TableReader]:
         def fetch(name: str, hashes: Hashes) -> Flat:
             keys = Distinct(hashes, np.empty(0, np.int32))
-            return cast(Flat, model.tables[name].lookup(keys, consistency=LINEARIZABLE))
+            try:
+                return cast(Flat, model.tables[name].lookup(keys, consistency=LINEARIZABLE))
+            except Closed:
+                if model._calls.closed:
+                    raise
+                cause = f"the rows of this version are gone, because model {model.name!r} was deleted or replaced"
+                raise Closed(cause, "use a newer version, or keep a copy of the tables instead of a cache") from None
 
         return {
             spec.name: CachedTable(spec, partial(fetch, spec.name), self._cache_rows, self._refresh_s)
