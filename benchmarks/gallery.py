@@ -68,7 +68,8 @@ EXAMPLES = (
     Example("diloco_fsdp", "DiLoCo with an FSDP2 group as one worker.", 1, "torch", "--rounds 4", "loss", TORCHRUN),
     Example("keras_cnn", "DiLoCo with [Keras](guide/keras.md).", 2, "keras,torch,demo", "--rounds 5", "accuracy",
             "env KERAS_BACKEND=torch python"),
-    Example("rollouts", "Reinforcement learning with [published weights](guide/publish.md).", arguments=SERVERS),
+    Example("rollouts", "Reinforcement learning with [published weights](guide/publish.md).", arguments=SERVERS,
+            result="rollouts$"),
     Example("federated", "[Federated averaging](guide/federated.md) with eight clients whose data differ.", 8, "demo"),
     Example("ensemble", "Four models on one cluster, combined by voting, weighted averaging and stacking.", 4, "demo"),
     Example("recommender", "Matrix factorization with [embedding tables](guide/tables-pytorch.md), served while it "
@@ -126,8 +127,8 @@ def table(stored: dict[str, Any]) -> str:
         [
             f"`{words}`",
             what,
-            ", ".join(f"{one[what]:.1f}" for one in runs),
-            f"{statistics.mean(one[what] for one in runs):.1f}",
+            ", ".join(f"{one[what]:g}" for one in runs),
+            f"{round(statistics.mean(one[what] for one in runs), 1):g}",
         ]
         for words, runs in stored["seeds"].items()
         for what in runs[0]
