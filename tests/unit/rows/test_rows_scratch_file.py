@@ -17,7 +17,6 @@ def synced(monkeypatch):
     """The size of the file at each sync."""
     sizes = []
     monkeypatch.setattr(scratch_file, "SYNC_BYTES", 1000)
-    monkeypatch.setattr(scratch_file, "FREE_BYTES", 1000)
     monkeypatch.setattr(os, "fsync", lambda number: sizes.append(os.fstat(number).st_size))
     return sizes
 
@@ -34,6 +33,7 @@ def test_a_view_syncs_its_rows_as_they_accumulate(tmp_path, monkeypatch, synced)
 
 
 def test_a_spool_is_synced_and_freed_in_steps(tmp_path, monkeypatch, synced):
+    monkeypatch.setattr(scratch_file, "FREE_BYTES", 1000)
     sizes, closed, close = [], threading.Event(), os.close
     spool = Spool(tmp_path, (), np.uint8)
     for _ in range(5):
@@ -49,8 +49,8 @@ def test_a_spool_is_synced_and_freed_in_steps(tmp_path, monkeypatch, synced):
     assert sizes == [2500, 1500, 500]
 
 
-@pytest.mark.usefixtures("synced")
 def test_a_forked_child_leaves_the_file_intact(tmp_path, monkeypatch):
+    monkeypatch.setattr(scratch_file, "FREE_BYTES", 1000)
     file = scratch_file.ScratchFile(tmp_path)
     file.append(memoryview(bytes(5000)))
     shared, own = os.dup(file.number), file.number
