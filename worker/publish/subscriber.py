@@ -503,25 +503,32 @@ class Subscriber:
                 return start_version(model, least, left)
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
 
-        while True:
+        def look() -> Waiting[tuple[list[tuple[Tensors, Description]], Mapping[str, TableReader]]]:
             tables: Mapping[str, TableReader] = {}
             if len(self._core.models) > 1:
-                found = yield from self._round(version, min_version, newer_than, end)
-            else:
-                tensors, described = yield from self._of_model(self.name, start, end)
-                if tensors is not None and described.spec.tables:
-                    reading = partial(with_tables, tensors, described)
-                    (tensors, tables), described = yield from self._of_model(self.name, reading, end)
-                    tensors = None if tensors is None or tensors.version <= passed(described) else tensors
-                found = [] if tensors is None else [(tensors, described)]
-            if found:
-                weights: Weights = yield partial(self._core.trained, found)
-                weights.tables = tables
-                return weights
+                return (yield from self._round(version, min_version, newer_than, end)), tables
+            tensors, described = yield from self._of_model(self.name, start, end)
+            if tensors is not None and described.spec.tables:
+                reading = partial(with_tables, tensors, described)
+                (tensors, tables), described = yield from self._of_model(self.name, reading, end)
+                tensors = None if tensors is None or tensors.version <= passed(described) else tensors
+            return [] if tensors is None else [(tensors, described)], tables
+
+        found, tables = yield from look()
+        while not found:
             now = time.monotonic()
-            yield max(0.0, min(max(LOOK_S, (now - began) / 4), LOOK_S_MAX, end - now))
-            if time.monotonic() >= end:
+            if now >= end:
                 raise DeadlineExceeded(f"pull of {self.name!r} timed out", "", why="there is no newer step yet")
+            pause = min(max(LOOK_S, (now - began) / 4), LOOK_S_MAX)
+            yield min(pause, end - now)
+            try:
+                found, tables = yield from look()
+            except DeadlineExceeded:
+                if pause < end - now:  # the last look has no time, so its timeout is not the cause
+                    raise
+        weights: Weights = yield partial(self._core.trained, found)
+        weights.tables = tables
+        return weights
 
     def _round(
         self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float
