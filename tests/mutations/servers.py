@@ -56,7 +56,7 @@ BROKEN = (
     ),
     Broken(
         name="answers linearizable reads without confirming its leadership", mutation="reads_of_unconfirmed_state",
-        kind="pause_leader", seed=1, counts="stale_reads",
+        kind="partition_leader", seed=1, counts="stale_reads",
     ),
 )  # fmt: skip
 
