@@ -237,7 +237,8 @@ def test_a_disk_found_full_while_idle_is_looked_at_again() -> None:
         looked = threading.Event()
 
         def idle(self) -> None:
-            self.full = True
+            if not self.idled.is_set():  # the writer may become idle again
+                self.full = True
             super().idle()
 
         def prepare(self) -> None:

@@ -44,7 +44,7 @@ def test_a_block_is_sent_as_soon_as_it_is_whole_and_never_before() -> None:
         opened.put("a", gradients(0)["a"])
         until(lambda: blocks_of(cluster, 0) == [0])
         assert opened.missing == ("b", "c")
-        assert cluster.models[1].versions[0] == 1, "it is applied while the rest is still computed"
+        until(lambda: cluster.models[1].versions[0] == 1)  # it is applied while the rest is still computed
         opened.put("c", gradients(0)["c"])  # in the last block, which "b" is still missing in
         opened.buffer["b"][:] = gradients(0)["b"]
         opened.put("b")
