@@ -121,6 +121,9 @@ def run(argv: Sequence[str] | None = None) -> int:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # a terminal in latin-1 lacks letters that names have
+            if stream.write_through and stream in (sys.__stdout__, sys.__stderr__):
+                # With PYTHONUNBUFFERED, print() writes the newline separately, and a log line could come before it.
+                stream.reconfigure(write_through=False, line_buffering=True)
     with output.outlasting_readers():
         return flushed(_run(words))
 

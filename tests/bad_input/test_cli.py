@@ -173,6 +173,16 @@ def test_a_reader_that_goes_away_is_no_error(unbuffered: str) -> None:
     assert (done.returncode, done.stderr) == (0, b"")
 
 
+def test_an_unbuffered_command_writes_a_line_at_once() -> None:
+    """Otherwise a log line could appear between a server's `ready` line and its newline."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)  # keeps the writes apart
+    with ours, theirs:
+        subprocess.run(
+            [*PARAMSERVER, "--version"], stdout=theirs, env=os.environ | {"PYTHONUNBUFFERED": "1"}, check=True
+        )
+        assert ours.recv(1000).endswith(b"\n")
+
+
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_output_that_cannot_be_written_is_told(unbuffered: str) -> None:
     environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}

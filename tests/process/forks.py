@@ -33,6 +33,13 @@ USUAL = {**ONE_THREAD, "PYTHONPATH": str(ROOT)}
 """What a command may ask of its environment, because every fork has one thread of BLAS and imports from the root."""
 HASH_SEEDS = 2
 """So many fork servers take turns, so that the replicas of a cluster do not all hash strings alike."""
+WHOLE_LINES = Path(__file__).with_name("whole_lines")
+
+
+def with_whole_lines(environment: Mapping[str, str]) -> dict[str, str]:
+    """The environment of a child whose threads cannot split each other's lines of output."""
+    path = environment.get("PYTHONPATH", os.environ.get("PYTHONPATH"))
+    return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, (path, str(WHOLE_LINES))))}
 
 
 class Fork:
@@ -102,7 +109,7 @@ class Forks:
         usual = environment.items() <= USUAL.items()
         lasting = threading.current_thread() is threading.main_thread()  # a fork server ends with its parent thread
         if not (ours and usual and lasting) or Path.cwd() != ROOT:
-            return spawn(command, log, environment)
+            return spawn(command, log, with_whole_lines(environment))
         # Threads of BLAS would not survive the fork.
         early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD
         late = {name: value for name, value in os.environ.items() if name.startswith(READ_LATE)}
@@ -110,7 +117,7 @@ class Forks:
         self._started += 1
         key = (frozenset(early.items()), self._started % HASH_SEEDS)
         if key not in self._servers or not self._servers[key].running:
-            self._servers[key] = ForkServer(early)
+            self._servers[key] = ForkServer(with_whole_lines(early))
         return self._servers[key].fork(command[2:], log, late)
 
     def close(self) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -66,3 +67,11 @@ def test_neither_a_thread_nor_a_fork_server_that_ended_fails_later_starts(forks:
     assert [run(), run()] == [0, 0]
     forks.close()
     assert run() == 0
+
+
+@pytest.mark.usefixtures("forks")
+def test_a_warning_does_not_split_a_printed_line(tmp_path: Path) -> None:
+    code = "import sys; print('held:', end=' '); sys.stderr.write('warning\\n'); print(False)"
+    child = Child("prints", [sys.executable, "-c", code], tmp_path / "prints.log")
+    child.start()
+    assert (child.wait(60), child.output()) == (0, "warning\nheld: False\n")
