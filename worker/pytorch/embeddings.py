@@ -33,6 +33,10 @@ _NO_WEIGHT = (
     "init_scale= or from_pretrained() to initialize them"
 )
 _NOT_SAVED = "a state_dict does not contain the rows of embedding tables; save them with optimizer.model.save(path)"
+_NOT_COPIED = (
+    "a pickled or copied module does not contain the rows of its embedding tables; save them with "
+    "optimizer.model.save(path), and connect a copy with paramserver.torch.attach_tables"
+)
 _UNWRAPPED = ("", "_orig_mod", "_checkpoint_wrapped_module")
 
 Counts: TypeAlias = npt.NDArray[np.int64]
@@ -184,6 +188,8 @@ class TableModule(torch.nn.Module):
             missing.append(f"{prefix}weight ({_NOT_SAVED}; call attach_tables first, or pass strict=False)")
 
     def __getstate__(self) -> dict[str, Any]:
+        if self._read is not None:
+            warnings.warn(_NOT_COPIED, stacklevel=1)
         return super().__getstate__() | {"_read": None, "_notify": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:

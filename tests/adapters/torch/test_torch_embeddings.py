@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 
@@ -210,7 +211,10 @@ def test_any_key_works_with_named_parameters_and_an_optimizer_of_paramserver(cli
         (net["ids"](keys).sum() + net["ids"](keys[:2]).sum()).backward()
         optimizer.step()
         assert net["ids"](keys)[:, 0].tolist() == [-2, -2, 0, 0, 0]
-        serving = copy.deepcopy(net)
+        with pytest.warns(UserWarning, match="pickled or copied module does not contain the rows"):
+            torch.save(net, io.BytesIO())
+        with pytest.warns(UserWarning, match="attach_tables"):
+            serving = copy.deepcopy(net)
         with pytest.raises(FailedPrecondition, match="not connected"):
             serving["ids"](keys)
         with pytest.warns(UserWarning, match="does not contain the rows"):
