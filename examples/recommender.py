@@ -19,7 +19,7 @@ import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 import numpy as np
@@ -142,7 +142,7 @@ class Recommendations:
     def best(self, user: str) -> dict[str, Any]:
         """The five best items that the user has not rated. An unknown user gets the best-rated ones."""
         weights, rated = self.weights, self.rated.get(user, ())
-        keys, items = cast(paramserver.TableCopy, weights.tables["items"]).rows()
+        keys, items = weights.tables["items"].rows()
         order = np.argsort(-predict(weights.tables["users"].lookup([key_of(user)]), items, self.mean))
         names = (self.names[key] for key in keys[order[: 5 + len(rated)]].tolist())
         return {"user": user, "items": [name for name in names if name not in rated][:5], "step": weights.version}

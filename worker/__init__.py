@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from paramserver.worker.publish.export import load_weights
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
-    from paramserver.worker.publish.table_readers import TableCopy, TableReader
+    from paramserver.worker.publish.table_readers import TableCopy, TableReader, TableReaders
     from paramserver.worker.push.handover import Handover
     from paramserver.worker.replaying import replay
     from paramserver.worker.spec import Spec, asp, bsp, rounds, ssp
@@ -51,6 +51,7 @@ _HOMES = {
     "Table": "paramserver.worker.model_tables",
     "TableCopy": "paramserver.worker.publish.table_readers",
     "TableReader": "paramserver.worker.publish.table_readers",
+    "TableReaders": "paramserver.worker.publish.table_readers",
     "TableRows": "paramserver.worker.model_tables",
     "Tables": "paramserver.worker.model_tables",
     "Tensors": "paramserver.worker.tensors",
@@ -82,6 +83,7 @@ __all__ = [
     "Table",
     "TableCopy",
     "TableReader",
+    "TableReaders",
     "TableRows",
     "Tables",
     "Tensors",

@@ -32,6 +32,7 @@ import numpy.typing as npt
 
 from paramserver.wire.listing import listed
 from paramserver.worker.publish.subscriber import Weights
+from paramserver.worker.publish.table_readers import TableReaders
 
 Predict: TypeAlias = Callable[[Any], Any]
 """What was posted, read as JSON -> what is answered, which has to fit into JSON; arrays do. Raises ValueError,
@@ -48,13 +49,13 @@ class MissingTensor(KeyError):
 
 
 class _Arrays(dict[str, npt.NDArray[Any]]):
-    tables: Mapping[str, Any]
+    tables: TableReaders
 
     def __missing__(self, name: str) -> NoReturn:
         raise MissingTensor(f"the weights have no tensor {name!r}; they have {listed(map(repr, self), ', ')}")
 
 
-class _Tables(dict[str, Any]):
+class _Tables(TableReaders):
     def __missing__(self, name: str) -> NoReturn:
         raise MissingTensor(f"the model has no table {name!r}; it has {listed(map(repr, self), ', ') or 'none'}")
 

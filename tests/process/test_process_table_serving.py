@@ -113,6 +113,14 @@ def test_a_cache_is_as_stale_as_requested(client):
     assert [one.lookup([1])[0, 0] for one in before] == [0, 0]
     model.push_pull(ONES, rows=ones([1, 2])).result()
     assert [one.lookup([1, 2])[:, 0].tolist() for one in before] == [[0, -1], [-1, -1]]
+    tables = fresh.pull().tables
+    assert tables.lookup({"ids": [1, 3]})["ids"][:, 0].tolist() == [-1, 0]
+    with pytest.raises(KeyError, match=r"no table 'id'; their tables are \['ids'\]"):
+        tables["id"]
+    with pytest.raises(errors.InvalidArgument, match="expected a mapping"):
+        tables.lookup([1])
+    with pytest.raises(errors.FailedPrecondition, match="copy_tables=True"):
+        tables["ids"].rows()
     with pytest.raises(errors.InvalidArgument, match="has tables"):
         fresh.pull(version=1)
     with pytest.raises(errors.InvalidArgument, match="cache_rows"):

@@ -527,7 +527,7 @@ class Subscriber:
                 if pause < end - now:  # the last look has no time, so its timeout is not the cause
                     raise
         weights: Weights = yield partial(self._core.trained, found)
-        weights.tables = tables
+        weights.tables.update(tables)
         return weights
 
     def _round(

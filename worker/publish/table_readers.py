@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +15,7 @@ from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.tables.keys import HASH, Distinct, Hashes, distinct, initial_rows, unhashed
 from paramserver.wire.tables.pages import Page
 from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.tables.arrays import keys_of, like
 
 
@@ -46,9 +47,39 @@ class TableReader(ABC):
         found = distinct(array)
         return like(keys, found.expand(self._rows(found.hashes)).reshape(*array.shape, self.spec.dim))
 
+    def rows(self) -> tuple[npt.NDArray[np.int64], Flat]:
+        """Return the keys that have a row, in no useful order, and a copy of their rows.
+
+        Raises:
+            FailedPrecondition: The subscriber only caches rows, because it was created without `copy_tables=True`.
+        """
+        raise FailedPrecondition(
+            f"rows() needs a copy of table {self.spec.name!r}, but this subscriber only caches rows",
+            "pass copy_tables=True to the Subscriber, or --copy-tables to paramserver serve",
+        )
+
     @abstractmethod
     def _rows(self, hashes: Hashes) -> Flat:
         """A new array with the row of each of these ascending hashes."""
+
+
+class TableReaders(dict[str, TableReader]):
+    """The tables of a version by name, as in `weights.tables`. An unknown name raises `KeyError`."""
+
+    def __missing__(self, name: str) -> NoReturn:
+        raise KeyError(f"the weights have no table {name!r}; their tables are {list(self)}")
+
+    def lookup(self, keys: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the rows of several tables, by table name.
+
+        `keys` maps table names to their keys. It raises the errors of [`paramserver.TableReader.lookup`][], and
+        InvalidArgument if `keys` is not a mapping.
+        """
+        if not isinstance(keys, Mapping):
+            raise InvalidArgument(
+                f"keys: received {type(keys).__name__}", "expected a mapping from table names to keys"
+            )
+        return {name: self[name].lookup(own) for name, own in keys.items()}
 
 
 class CachedTable(TableReader):

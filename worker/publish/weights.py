@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from paramserver.worker.publish.contents import Array, Contents
-from paramserver.worker.publish.table_readers import TableReader
+from paramserver.worker.publish.table_readers import TableReaders
 
 
 class Weights(Mapping[str, Array]):
@@ -31,7 +31,7 @@ class Weights(Mapping[str, Array]):
         self.epoch = epoch
         self.digest = named
         self.changed = changed
-        self.tables: Mapping[str, TableReader] = {}
+        self.tables = TableReaders()
         self._contents = contents
 
     def __getitem__(self, name: str) -> Array:
