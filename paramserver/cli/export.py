@@ -8,7 +8,7 @@ from dataclasses import asdict
 
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb
-from paramserver.cli.codes import CommandError
+from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.flags import Flag
 from paramserver.cli.models import SOME, TIMEOUT, connected, say, told
 from paramserver.cli.text import escape, listing
@@ -43,6 +43,7 @@ FLAGS = (
 
 
 def _export(values: flags.Values) -> int:
+    from paramserver.wire.runs import names_of
     from paramserver.wire.spec import Mode
     from paramserver.worker.publish.compression import Compression
     from paramserver.worker.publish.export import check_target, export
@@ -50,11 +51,11 @@ def _export(values: flags.Values) -> int:
 
     name = values["NAME"]
     keep = [one.strip() for one in values["keep"].split(",")] if values["keep"] else []
-    how = Compression(values["dtype"], values["prune"], keep)
     with told():
         path = check_target(values["FILE"])
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
-        model = client.fragments(name)[0]  # a subscriber would wait for a name that does not exist
+        fragments = client.fragments(name)  # a subscriber would wait for a name that does not exist
+        model = fragments[0]
         if not (model.published if model.spec.mode is Mode.PUBLISHED else model.open):
             raise CommandError(f"{escape(name)} has no weights yet", "nothing was written", code=codes.REFUSED)
         if model.spec.tables:
@@ -63,8 +64,12 @@ def _export(values: flags.Values) -> int:
                 "export it with `paramserver model save --weights-only`",
                 code=codes.REFUSED,
             )
+        if model.spec.mode.asynchronous and values["version"] is not None:
+            cause = f"--version does not apply to {escape(name)}, which trains asynchronously"
+            raise UsageProblems([cause], "omit --version to export the newest weights")
+        buffers = {one for part in fragments for spec in part.spec.tensors if spec.buffer for one in names_of(spec)}
         weights = Subscriber(client, name).pull(version=values["version"], timeout=values["timeout"])
-        tensors = export(weights, path, how)
+        tensors = export(weights, path, Compression(values["dtype"], values["prune"], keep, buffers))
     original, size = len(weights.safetensors), path.stat().st_size
     if emptied := [one.name for one in tensors if one.pruned and one.pruned == math.prod(one.shape)]:
         say(f"warning: pruning set all of {escape(', '.join(emptied))} to zero; exclude tensors with --keep")

@@ -90,13 +90,17 @@ def _list(values: flags.Values) -> int:
 
 
 def _publish(values: flags.Values) -> int:
-    from paramserver.worker.publish.checkpoints import default_name, read
+    from paramserver.worker.publish.checkpoints import default_name, read, rounded_integers
     from paramserver.worker.publish.publisher import Publisher, check_weights
 
     path = Path(values["FILE"])
     with told():
         weights = read(path, values["key"], lambda line: say(escape(line, SENTENCE_MAX)))
         check_weights(weights, values["dtype"])
+    if rounded := rounded_integers(weights, values["dtype"]):
+        names = escape(", ".join(rounded), SENTENCE_MAX)
+        say(f"warning: --dtype {values['dtype']} rounds the whole numbers in {names}, which may be indices; "
+            "omit --dtype, or publish the output of `paramserver model export --dtype` without it")  # fmt: skip
     try:
         name = values["name"] or flags.name_value(default_name(path))
     except ValueError as error:

@@ -266,3 +266,22 @@ def test_an_export_of_a_trained_or_published_model_is_served_without_servers(
         command += ["--module", "served:product", "--listen", f"127.0.0.1:{port}"]
         await_ready(cluster.start_child("serve an export", command, {"PYTHONPATH": str(tmp_path)}))
         assert posted(port, "[[2, 1, 1, 1]]") == (200, {"version": 1, "epoch": 1, "predictions": [[127.0]]})
+
+
+def test_an_export_keeps_buffers_whose_integers_are_stored_as_floats(
+    cluster: Cluster, client: paramserver.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    initial = {"w": np.linspace(1, 2, 600, dtype=np.float32).reshape(2, -1)}
+    initial["ids"] = np.arange(600, dtype=np.float32).reshape(1, -1)
+    options = {"optimizer": paramserver.sgd(1.0), "initial": initial, "param_groups": [], "buffers": ["ids"]}
+    client.model("buffered", initial, mode=paramserver.asp(), **options).close()
+    path, servers = tmp_path / "buffered.safetensors", ["--servers", cluster.endpoints]
+    for words in (["--dtype", "bf16"], ["--dtype", "int8"], ["--prune", "0.5"]):
+        assert entry.run(["model", "export", "buffered", str(path), *words, *servers]) == 0
+        loaded = paramserver.load_weights(path)
+        assert [np.array_equal(loaded[name], initial[name]) for name in ("w", "ids")] == [False, True]
+    assert np.count_nonzero(loaded["w"]) == 300
+    assert entry.run(["model", "export", "buffered", str(path), "--version", "0", *servers]) == codes.USAGE
+    assert "omit --version" in capsys.readouterr().err
+    assert entry.run(["weights", "publish", str(path), "--name", "rounded", "--dtype", "bf16", *servers]) == 0
+    assert "warning: --dtype bf16 rounds the whole numbers in ids," in capsys.readouterr().err

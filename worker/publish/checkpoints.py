@@ -33,6 +33,7 @@ STATE_DICT_KEYS = ("state_dict", "model_state_dict", "model", "module")
 _TRAINER_STATE = re.compile(r"(training_args|optimizer|scheduler|scaler|rng_state(_\d+)?)\.\w+")
 _SHARD = re.compile(r".*-\d+-of-0*([2-9]|[1-9]\d+)(\.\w+)+")
 _CORRUPTED = "the file is corrupted or incomplete"
+_EXACT_INTEGERS = {"bf16": 2**8, "fp16": 2**11}
 
 Report = Callable[[str], None]
 
@@ -52,6 +53,16 @@ def read(path: Path, key: str | None = None, report: Report = lambda _: None) ->
     _reject_shard(path)
     tensors = _file(path, key, report)
     return _without_wrappers(tensors, report) if path.suffix.lower() in TORCH else tensors
+
+
+def rounded_integers(tensors: Mapping[str, Any], dtype: str | None) -> list[str]:
+    """The float32 tensors of whole numbers that are too large for `dtype`. Saves and exports of a trained model
+    contain its integer buffers in that form."""
+    limit = _EXACT_INTEGERS.get(dtype or "")
+    if limit is None or not isinstance(tensors, Contents):
+        return []
+    floats = ((name, tensors[name]) for name, (kind, _, _) in tensors.tensors.items() if kind == "F32")
+    return [name for name, one in floats if np.abs(one).max(initial=0) > limit and np.array_equal(one, np.rint(one))]
 
 
 def default_name(path: Path) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Any, TypeAlias
@@ -38,11 +38,13 @@ Stored: TypeAlias = dict[str, tuple[str, Array]]
 @dataclass(frozen=True, slots=True)
 class Compression:
     """`dtype`: bf16, fp16, int8, or None to keep the types. `prune`: the fraction of matrix elements to set to zero.
-    `keep`: patterns of tensors to leave unchanged."""
+    `keep`: patterns of tensors to leave unchanged. `buffers`: names of further tensors to leave unchanged, because
+    the servers store a trained model's integer and Boolean buffers as float32."""
 
     dtype: str | None = None
     prune: float = 0.0
     keep: Sequence[str] = ()
+    buffers: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +124,7 @@ def _is_compressed(source: Contents, name: str, how: Compression) -> bool:
         kind in VALUES8
         or not raw.size
         or not (how.dtype or how.prune)
+        or name in how.buffers
         or any(fnmatchcase(name, one) for one in how.keep)
     ):
         return False

@@ -9,7 +9,7 @@ import numpy as np
 
 from paramserver.worker.checkpoint.files import NPZ, SAFETENSORS, check_path, replacing
 from paramserver.worker.errors import CheckpointError, InvalidArgument
-from paramserver.worker.publish.checkpoints import reading
+from paramserver.worker.publish.checkpoints import TORCH, reading
 from paramserver.worker.publish.compression import KEY, Compression, TensorReport, compress, decompress
 from paramserver.worker.publish.contents import Contents
 from paramserver.worker.publish.weights import Weights
@@ -51,6 +51,8 @@ def load_weights(path: str | os.PathLike[str]) -> Weights:
     found = Path(os.path.expanduser(path))
     if found.suffix.lower() == NPZ:
         raise CheckpointError(f"{str(found)!r} is not an export", "read an .npz file with numpy.load")
+    if found.suffix.lower() in TORCH:
+        raise CheckpointError(f"{str(found)!r} is not an export", "read a PyTorch file with torch.load")
     with reading(found):
         file = Contents(np.fromfile(found, np.uint8))
         if KEY not in file.metadata:

@@ -137,6 +137,8 @@ def test_other_files_are_rejected_by_name(path):
     with pytest.raises(InvalidArgument, match="does not exist"):
         paramserver.load_weights(path)
     safetensors.numpy.save_file(SMALL, path)
+    with pytest.raises(CheckpointError, match=r"torch\.load"):
+        paramserver.load_weights(path.with_suffix(".pt"))
     with pytest.raises(CheckpointError, match="not an export"):
         paramserver.load_weights(path)
     path.write_bytes(FIXTURE.read_bytes().replace(b'format\\":1', b'format\\":2'))
