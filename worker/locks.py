@@ -40,7 +40,7 @@ class _Lock:
         number = isinstance(lease, int | float) and not isinstance(lease, bool)
         if lease is not None and not (number and least <= lease <= most):
             raise InvalidArgument(f"lock {name!r}: lease of {lease!r} s", f"expected {least:g} to {most:g} seconds")
-        if isinstance(timeout, int | float) and timeout < 0:
+        if isinstance(timeout, int | float) and not timeout >= 0:
             hint = "pass math.inf to wait without a limit, or 0 to acquire the lock only if it is free"
             raise InvalidArgument(f"lock {name!r}: timeout of {timeout!r} s", hint)
         if timeout not in (None, 0, math.inf) or isinstance(timeout, bool):

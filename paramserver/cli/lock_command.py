@@ -1,17 +1,22 @@
 """Runs the command of `paramserver lock`, and stops it before the lock can pass to another client.
 
 The command has its own process group, so that signals reach its children too. It gets the terminal when it asks for it.
-A small watchdog process kills the group if this process is killed. Must not know: flags, servers.
+The lock is held until the whole group has exited. A small watchdog process kills the group if this process is killed.
+Must not know: flags, servers.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
+import math
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paramserver.cli import codes
@@ -23,6 +28,8 @@ if TYPE_CHECKING:
 POLL_S = 0.02
 TERMINATE_AT = 0.25
 """The command gets SIGTERM when this part of the lease is left, and SIGKILL at its end."""
+REPORT_AFTER_S = 1.0
+"""How long the command's background processes may run before the wait for them is reported."""
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP", "SIGWINCH")
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
 """Exit codes, as in a shell."""
@@ -49,6 +56,7 @@ def run(lock: Lock, command: Sequence[str]) -> int:
             child.returncode, stopped = _supervise(lock, child.pid, received)
         finally:
             _pass_terminal(child.pid, os.getpgrp())
+        stopped = _outlast_group(lock, child.pid, received) or stopped
         watchdog.kill()
     if stopped:
         cause = f"the command was stopped, because the lease of lock {lock.name!r} was not renewed in time"
@@ -69,14 +77,52 @@ def _supervise(lock: Lock, group: int, received: list[int]) -> tuple[int, bool]:
             _follow_stop(lock, group, os.WSTOPSIG(status))
         while received:
             _send(group, received.pop(0))
-        remaining_s = lock.remaining
-        if remaining_s <= POLL_S:
-            stopping = True
-            _send(group, signal.SIGKILL)
-        elif remaining_s < TERMINATE_AT * lock.lease and not stopping:
-            stopping = True
-            _send(group, signal.SIGTERM)
+        stopping = _follow_lease(lock, group, stopping=stopping)
         time.sleep(POLL_S)
+
+
+def _outlast_group(lock: Lock, group: int, received: list[int]) -> bool:
+    """Wait for the processes that the command left behind. Returns whether they were stopped because of the lease."""
+    stopping, report_s = False, time.monotonic() + REPORT_AFTER_S
+    member: int | None = group
+    while member := _running_member(group, member or group):
+        if time.monotonic() > report_s:
+            report_s = math.inf
+            print(f"waiting for process {member}, which the command started; Ctrl-C kills it", file=sys.stderr)
+        while received:  # a shell's background processes ignore SIGINT
+            _send(group, signal.SIGKILL if (number := received.pop(0)) == signal.SIGINT else number)
+        stopping = _follow_lease(lock, group, stopping=stopping)
+        time.sleep(POLL_S)
+    _send(group, signal.SIGKILL)  # a process that forked and exited during the search may have hidden its child
+    return stopping
+
+
+def _running_member(group: int, likely: int) -> int | None:
+    """A process of the group. Zombies do not count, because the first process of a container may never reap them."""
+    try:
+        os.killpg(group, 0)
+    except (ProcessLookupError, PermissionError):
+        return None
+    if sys.platform != "linux":
+        return group
+    for path in itertools.chain([Path(f"/proc/{likely}")], Path("/proc").glob("[0-9]*")):
+        with contextlib.suppress(OSError, ValueError):
+            state, _, own = (path / "stat").read_bytes().rpartition(b")")[2].split()[:3]
+            if int(own) == group and state != b"Z":
+                return int(path.name)
+    return None
+
+
+def _follow_lease(lock: Lock, group: int, *, stopping: bool) -> bool:
+    """Signal the group if the lease runs out. Returns whether the group is being stopped."""
+    remaining_s = lock.remaining
+    if remaining_s <= POLL_S:
+        _send(group, signal.SIGKILL)
+    elif remaining_s < TERMINATE_AT * lock.lease and not stopping:
+        _send(group, signal.SIGTERM)
+    else:
+        return stopping
+    return True
 
 
 def _follow_stop(lock: Lock, group: int, number: int) -> None:

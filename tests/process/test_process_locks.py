@@ -156,6 +156,8 @@ def test_bad_arguments_are_rejected(client):
     for options in ({"parties": 0}, {"parties": 2.0}, {"step": -1}):
         with pytest.raises(errors.InvalidArgument, match=next(iter(options))):
             client.barrier("bad", **{"parties": 1, "step": 0} | options)
+    with pytest.raises(errors.InvalidArgument, match=r"pass math\.inf"):
+        client.lock("bad", timeout=math.nan)
     with pytest.raises(errors.FailedPrecondition, match="no token yet"):
         _ = client.lock("bad").token
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -39,6 +40,40 @@ def test_a_command_gets_sigterm_and_then_sigkill(tmp_path: Path) -> None:
 
 def test_a_command_that_a_signal_ends_has_the_exit_code_of_a_shell(tmp_path: Path) -> None:
     assert lock_command.run(FadingLock(tmp_path), ["sh", "-c", "kill -KILL $$"]) == 137
+
+
+class WatchedLock:
+    """Calls `act` whenever its lease is checked after the command's shell has exited."""
+
+    name, token, lease, held = "watched", 7, 10.0, True
+
+    def __init__(self, directory: Path, act) -> None:
+        self.shell, self._act = directory / "shell", act
+
+    def check(self) -> None:
+        pass
+
+    @property
+    def remaining(self) -> float:
+        pid = self.shell.read_text().strip() if self.shell.exists() else ""
+        return (self._act() or 9.0) if pid and not Path("/proc", pid).exists() else 9.0
+
+    def run(self) -> int:
+        """The shell exits at once. Its child waits for the file `go`, and then creates `done`."""
+        script = "(until [ -e $0/go ]; do sleep 0.02; done; : > $0/done) & echo $$ > $0/shell; exit 5"
+        return lock_command.run(self, ["sh", "-c", script, str(self.shell.parent)])
+
+
+def test_the_lock_is_held_until_the_commands_children_have_exited(tmp_path: Path) -> None:
+    assert WatchedLock(tmp_path, (tmp_path / "go").touch).run() == 5
+    assert (tmp_path / "done").exists()
+
+
+def test_ctrl_c_and_the_end_of_the_lease_kill_the_remaining_children(tmp_path: Path) -> None:
+    assert WatchedLock(tmp_path, lambda: signal.raise_signal(signal.SIGINT)).run() == 5
+    (tmp_path / "shell").unlink()
+    with pytest.raises(CommandError, match="token 7 is stale"):
+        WatchedLock(tmp_path, lambda: 0.001).run()
 
 
 IN_A_TERMINAL = """
