@@ -8,6 +8,7 @@ called.
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -22,15 +23,31 @@ from paramserver.worker.transport.retry import Budget
 
 T = TypeVar("T")
 
+SPAWN_HINT = 'start the child with multiprocessing.get_context("spawn"), or fork before the first connect()'
+_instances: weakref.WeakValueDictionary[int, Calls] = weakref.WeakValueDictionary()
+_processes: set[int] = set()
+"""This process and its ancestors by fork, if they have had a client."""
+
+
+def forked_after_connecting() -> bool:
+    """Whether gRPC may be unusable here. Its threads can outlive a closed client, but never survive a fork."""
+    return bool(_processes - {os.getpid()})
+
 
 class Calls:
     """Of one client. `timeout_s`: of calls that are given none."""
 
     def __init__(self, timeout_s: float) -> None:
+        """Raises Forked."""
+        for reference in _instances.valuerefs():  # a copy, because other threads may be connecting
+            if (other := reference()) and not other.closed and not other.own_process:
+                raise Forked("this process was forked while a client was open, so it cannot connect", SPAWN_HINT)
         self.timeout_s = timeout_s
         self.thread = LoopThread("paramserver-client")
-        self.closed = False
+        self.closed: bool = False
         self._pid = os.getpid()
+        _instances[id(self)] = self
+        _processes.add(self._pid)
 
     @property
     def own_process(self) -> bool:
@@ -41,7 +58,8 @@ class Calls:
         """Raises Forked."""
         if not self.own_process:
             raise Forked(
-                "this client was created before a fork", "connect() in the child; gRPC does not survive a fork"
+                "this client was created before a fork, which gRPC does not survive",
+                f"{SPAWN_HINT}; then connect() in the child",
             )
 
     def check(self) -> None:

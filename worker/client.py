@@ -29,7 +29,7 @@ from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction, co
 from paramserver.wire.tables.spec import TableSpec
 from paramserver.wire.tls import Tls
 from paramserver.worker.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
-from paramserver.worker.calls import Calls
+from paramserver.worker.calls import SPAWN_HINT, Calls, forked_after_connecting
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions
 from paramserver.worker.cluster.catalogue import Catalogue
@@ -109,6 +109,7 @@ def connect(
         InvalidArgument: An argument is invalid, or the servers belong to different clusters.
         Unavailable: No server responded in time.
         SessionFileError: The session file cannot be used.
+        Forked: This process was forked while its parent had an open client.
     """
     servers, session_file = from_environment(servers, session_file)
     client = client_of(servers, name, timeout, pull_policy, zone, transport, tls, network)
@@ -200,9 +201,11 @@ class Client(ClientLocks, ModelAdmin):
             await within(budget, self._discover(), lambda: "")
         except DeadlineExceeded:
             reasons = listed(f"{server}: {problem}" for server, problem in sorted(self._problems.items()))
+            hint = "check that the servers are running at these addresses"
+            if forked_after_connecting():
+                hint += f"; this process was forked after a connect(), which can break gRPC, so {SPAWN_HINT}"
             raise Unavailable(
-                f"no server responded within {self.timeout:g} s ({reasons or listed(self._servers, ', ')})",
-                "check that the servers are running at these addresses",
+                f"no server responded within {self.timeout:g} s ({reasons or listed(self._servers, ', ')})", hint
             ) from None
         cluster = self.cluster
         if session_file is None:

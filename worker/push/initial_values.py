@@ -88,7 +88,10 @@ class Initializer:
         backoff = Backoff(OTHERS_BACKOFF)
         while not model.open:
             if initial is None:
-                self.state = f"model {model.spec.name!r} has no values yet, and this client was given no `initial`"
+                self.state = (
+                    f"model {model.spec.name!r} has no values yet; they come from a client that was given `initial`, "
+                    "which with DistributedOptimizer is rank 0"
+                )
             elif await self._fill(model, initial):
                 backoff.reset()
             model = await self._described(model)

@@ -8,7 +8,10 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 import paramserver
+from paramserver.lab.ports import ReservedPorts
 from paramserver.worker import errors
 from paramserver.worker.client import Client
 from paramserver.worker.futures import Future
@@ -107,6 +110,19 @@ def test_every_call_says_that_the_process_forked() -> None:
         for name, gradient in gradients(1).items():
             opened.put(name, gradient)
         assert opened.finish().result().version == 2, "the parent goes on"
+
+
+def test_a_child_cannot_connect_while_a_client_of_its_parent_is_open() -> None:
+    with client_of(FakeCluster()):
+        found = in_child({"connect": lambda: client_of(FakeCluster())})["connect"]
+    assert found.startswith("Forked: this process was forked while a client was open")
+    assert '"spawn"' in found
+
+
+def test_a_connect_that_times_out_after_a_fork_names_the_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paramserver.worker.calls._processes", {os.getppid()})
+    with ReservedPorts(1) as ports, pytest.raises(errors.Unavailable, match=r"forked after a connect\(\).*spawn"):
+        paramserver.connect(f"{ports.host}:{ports.numbers[0]}", timeout=0.2)
 
 
 def test_the_tree_of_errors_says_what_to_do() -> None:
