@@ -19,6 +19,8 @@ from flwr.common import log
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
+from paramserver.wire.spec import NonFinite
+from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.worker.flower.state import StrategyState, dumps, loads
@@ -53,6 +55,7 @@ class Durable(Strategy):
             `random.seed` is not enough, because Flower's heartbeat thread draws from the same generator.
         ignore: Names of attributes that hold no training state and cannot be stored, such as a log writer.
         wait: Seconds to wait for the lease of a previous ServerApp to expire.
+        non_finite: `NonFinite.ALLOW` stores arrays with NaN or infinity, such as a constant attention mask.
 
     Raises:
         InvalidArgument: `strategy` is not a strategy of the Message API, or overrides `start`.
@@ -67,9 +70,12 @@ class Durable(Strategy):
         seed: int | None = None,
         ignore: Collection[str] = (),
         wait: float = 30.0,
+        non_finite: NonFinite = NonFinite.REJECT,
     ) -> None:
         check_name("name", name)
         kind = type(strategy).__name__
+        if isinstance(strategy, type):
+            raise InvalidArgument(f"{strategy.__name__} is a class", f"pass an instance, as in {strategy.__name__}()")
         if not isinstance(strategy, Strategy):
             raise InvalidArgument(
                 f"a {kind} is not a strategy of Flower's Message API",
@@ -86,6 +92,13 @@ class Durable(Strategy):
         self._seed = seed
         self._ignore = {ignore} if isinstance(ignore, str) else set(ignore)
         self._wait_s = wait
+        self._non_finite = non_finite
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Raises InvalidArgument for a setting of the wrapped strategy, which would have no effect here."""
+        if "_non_finite" in vars(self) and name not in vars(self) and name in vars(self.strategy):
+            raise InvalidArgument(f"{name} belongs to the wrapped strategy", f"set durable.strategy.{name} instead")
+        super().__setattr__(name, value)
 
     def start(
         self,
@@ -125,7 +138,11 @@ class Durable(Strategy):
                 histories = {one: getattr(result, one) for one in HISTORIES}
                 rest = about | {"order": list(result.arrays), "histories": histories, "state": state.capture()}
                 arrays = {key: _numpy(key, array) for key, array in result.arrays.items()}
-                publisher.publish(arrays | {STATE: np.frombuffer(dumps(rest, STATE), np.uint8)}, version=number)
+                try:
+                    publisher.publish(arrays | {STATE: np.frombuffer(dumps(rest, STATE), np.uint8)}, version=number)
+                except errors.NonFinite as error:
+                    hint = "the round was not stored; if that is intended, pass non_finite=NonFinite.ALLOW to Durable"
+                    raise errors.NonFinite(error.cause, hint, tensor=error.tensor) from None
 
             if (first := self._resume(client, about, num_rounds, state, result)) is None:
                 store(first := 0)
@@ -161,7 +178,7 @@ class Durable(Strategy):
         end, reported = time.monotonic() + self._wait_s, False
         while True:
             try:
-                publisher = Publisher(client, self.name)
+                publisher = Publisher(client, self.name, non_finite=self._non_finite)
                 break
             except RankTaken as taken:
                 if time.monotonic() >= end:

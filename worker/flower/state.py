@@ -213,9 +213,13 @@ class StrategyState:
             if key not in self._ignore:
                 _Slot(owners[owner], key).set(loads(data))
                 self._changed.add(path)
-        for path in sorted(self._initial.keys() & stored["initial"].keys() - self._changed):
-            if self._initial[path] != stored["initial"][path]:
+        for path in sorted(self._initial.keys() & stored["initial"].keys()):
+            if self._initial[path] == stored["initial"][path]:
+                continue
+            if path not in self._changed:
                 log.warning("%s differs from the stored run; the run continues with the new value", path)
+            elif self._rebuilt[path] is None:  # an unseeded generator or a new module always differs
+                log.warning("%s has a new initial value, which is ignored because the run has changed it", path)
         random.setstate(stored["python"])
         np.random.set_state(stored["numpy"])
 

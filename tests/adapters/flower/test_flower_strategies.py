@@ -200,11 +200,44 @@ def test_strategies_that_would_not_be_stored_are_rejected(client):
         def start(self, *arguments):
             pass
 
-    for strategy, cause in ((OwnLoop(), "overrides start"), (LegacyFedAvg(), "Message API")):
+    for strategy, cause in ((OwnLoop(), "overrides start"), (LegacyFedAvg(), "Message API"), (OwnLoop, "is a class")):
         with pytest.raises(InvalidArgument, match=cause):
             Durable(strategy, "rejected")
+    with pytest.raises(InvalidArgument, match=r"durable\.strategy\.fraction_train"):
+        Durable(flwr.FedAvg(), "assigned").fraction_train = 0.3
     with pytest.raises(FailedPrecondition, match="outermost"):
         start(flwr.DifferentialPrivacyServerSideFixedClipping(Durable(flwr.FedAvg(), "inner"), 0.1, 1.0, 10))
+
+
+def test_a_new_initial_value_that_the_run_has_changed_is_reported(client, caplog):
+    class Decaying(flwr.FedAvg):
+        def __init__(self, rate):
+            super().__init__()
+            self.rate = rate
+
+        def configure_train(self, *arguments):
+            self.rate /= 2
+            return super().configure_train(*arguments)
+
+    first, resumed = Decaying(1.0), Decaying(0.001)
+    for strategy in (first, resumed):
+        start(Durable(strategy, "decaying", servers=client))
+    assert resumed.rate == first.rate
+    assert "strategy.rate has a new initial value, which is ignored" in caplog.text
+
+
+def test_an_infinite_constant_can_be_allowed(client):
+    class Constant(flwr.FedAvg):
+        def configure_train(self, *_):
+            return []
+
+        configure_evaluate = configure_train
+
+    masked = ArrayRecord({**regression.initial(), "mask": Array(np.array([0, -np.inf], np.float32))})
+    with pytest.raises(NonFinite, match="ALLOW to Durable"):
+        start(Durable(Constant(), "masked", servers=client), arrays=masked)
+    start(Durable(Constant(), "masked", servers=client, non_finite=paramserver.NonFinite.ALLOW), arrays=masked)
+    assert paramserver.Subscriber(client, "masked").pull()["mask"].tolist() == [0, -np.inf]
 
 
 def test_a_diverged_round_is_not_stored(client):
