@@ -183,9 +183,10 @@ class TableModule(torch.nn.Module):
         if prefix + "weight" in state_dict:
             errors: list[str] = arguments[-1]
             errors.append(f"{prefix}weight cannot be loaded: {_NO_WEIGHT}")
-        elif self._read is None:
+        elif self._read is None or self._notify is not None:
+            remedy = "call attach_tables first" if self._read is None else "restore them with client.load(path)"
             missing: list[str] = arguments[-3]
-            missing.append(f"{prefix}weight ({_NOT_SAVED}; call attach_tables first, or pass strict=False)")
+            missing.append(f"{prefix}weight ({_NOT_SAVED}; {remedy}, or pass strict=False)")
 
     def __getstate__(self) -> dict[str, Any]:
         if self._read is not None:
@@ -230,6 +231,13 @@ class _Rows(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, *gradients: torch.Tensor) -> tuple[None, None, None]:
+        try:
+            torch._C._will_engine_execute_node(context.next_functions[0][0])
+        except RuntimeError:  # which it raises for a parameter only within torch.autograd.grad
+            raise InvalidArgument(
+                "torch.autograd.grad cannot return the gradient of an embedding table",
+                "use backward(), or differentiate with respect to the module's output",
+            ) from None
         context.add(gradients[0].detach())
         return None, None, None
 

@@ -14,6 +14,7 @@ from paramserver.wire.optimizers.interface import decimal
 from paramserver.worker.errors import InvalidArgument
 
 USE_DILOCO = "paramserver.torch.DiLoCo works with any optimizer"
+USE_ADAM = "Adam updates a paramserver.torch.Embedding as SparseAdam does"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +51,10 @@ class Hyperparameters:
             )
         if translation is None:
             supported = either(kind.__name__ for kind in _TRANSLATIONS)
+            sparse = isinstance(optimizer, torch.optim.SparseAdam)
             raise InvalidArgument(
                 f"optimizer {type(optimizer).__module__}.{self._name} is not supported",
-                f"the servers run {supported} of torch.optim; {USE_DILOCO}",
+                f"the servers run {supported} of torch.optim; {USE_ADAM if sparse else USE_DILOCO}",
             )
         check_no_state(optimizer.state.values())
         if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:

@@ -98,11 +98,13 @@ class ModuleTables:
         for name, at in self._groups.items():
             own, first, now = self.specs[name].optimizer, self._first_rates[name], float(groups[at]["lr"])
             if self._modules[name].optimizer is not None:
-                now = own.learning_rate * (now / first if first else 1.0)
+                # OneCycleLR replaces the group's rate with a fraction of `max_lr`, before or after it was read here.
+                nominal = float(groups[at].get("max_lr", first))
+                now = own.learning_rate * (now / nominal if nominal else 1.0)
             elif (changed := self._of_group(name, groups[at])) != own:
                 raise FailedPrecondition(
                     f"the optimizer of table {name!r} changed from {own} to {changed}, but only its rate can change",
-                    f"give OneCycleLR and CyclicLR cycle_momentum=False, or {_OWN_OPTIMIZER}",
+                    f"{_OWN_OPTIMIZER}; if OneCycleLR or CyclicLR changed it, you can pass cycle_momentum=False",
                 )
             rates[name] = now
         return rates or None

@@ -59,6 +59,13 @@ class Weights:
         self._groups = {name: group_of.get(id(one), 0) for name, one in self.parameters.items()}
         others = found if self._module is not None else {}
         self._buffers = {name: one.shape for name, one in others.items() if name not in self.parameters}
+        if self._buffers and not self.parameters:
+            names = listed(map(repr, self._buffers), ", ")
+            raise InvalidArgument(
+                f"the optimizer trains only embedding tables, so it cannot store {names}",
+                "give frozen parameters to the optimizer too, register constants with persistent=False, or pass only "
+                "the submodule that contains the tables",
+            )
         self._ids = frozenset(map(id, self.parameters.values()))
         self._known: dict[str, Fingerprint] = {}
         """Of the values that were copied in last."""

@@ -117,13 +117,22 @@ def evaluating(net, optimizer, step):
     optimizer.step()
 
 
+def perturbing(net, optimizer, step):
+    """Like adversarial training, which differentiates with respect to the rows before the step's backward pass."""
+    optimizer.zero_grad()
+    rows = net.ids(keys_of(step))
+    (direction,) = torch.autograd.grad(net.head(rows).square().mean(), rows)
+    net.head(rows + direction.sign()).square().mean().backward(inputs=list(net.parameters()))
+    optimizer.step()
+
+
 def freezing(net, optimizer, step):
     net.ids.requires_grad_(step != 1)
     net.head.requires_grad_(step != 2)
     usual(net, optimizer, step)
 
 
-@pytest.mark.parametrize("loop", [accumulating, evaluating, freezing])
+@pytest.mark.parametrize("loop", [accumulating, evaluating, perturbing, freezing])
 def test_training_loops_behave_as_with_pytorch(client, loop):
     compare(client, loop)
 
@@ -147,6 +156,24 @@ def test_a_table_follows_the_schedule_of_its_group_like_sparse_adam(client, own)
         if not own:
             with pytest.raises(FailedPrecondition, match="only its rate can change"):
                 usual(ours, optimizer, 4)
+
+
+@pytest.mark.parametrize("scheduler_first", [False, True])
+def test_the_own_rate_of_a_table_is_the_peak_of_one_cycle(client, scheduler_first):
+    def one_cycle(optimizer, peak):
+        return torch.optim.lr_scheduler.OneCycleLR(optimizer, peak, total_steps=10, cycle_momentum=False)
+
+    ours, theirs = Net(True, dense=False, optimizer=paramserver.sgd(2.0)), Net(False, dense=False)
+    wrapped, stock = torch.optim.AdamW(ours.parameters()), sgd(theirs)
+    scheduler, reference = one_cycle(wrapped, 0.1) if scheduler_first else None, one_cycle(stock, 2.0)
+    with distributed(client, wrapped, ours) as optimizer:
+        scheduler = scheduler or one_cycle(optimizer, 0.1)
+        for step in range(4):
+            usual(ours, optimizer, step)
+            usual(theirs, stock, step)
+            scheduler.step()
+            reference.step()
+        assert_same(optimizer, ours, theirs)
 
 
 @pytest.mark.parametrize("dense", [True, False])
@@ -246,6 +273,16 @@ def test_mistakes_in_a_step_are_rejected_and_training_continues(client):
         (FailedPrecondition, "max_grad_norm", clip),
         (NonFinite, "in table 'ids'", overflow),
         (InvalidArgument, "placeholder", lambda: sum(one.square().sum() for one in ours.parameters()).backward()),
+        (
+            InvalidArgument,
+            "autograd.grad",
+            lambda: torch.autograd.grad(ours(ALL), [*ours.parameters()], allow_unused=True),
+        ),
+        (
+            RuntimeError,
+            r"ids\.weight .*client\.load",
+            lambda: ours.load_state_dict(ours.head.state_dict(prefix="head.")),
+        ),
         (FailedPrecondition, "still open", lambda: distributed(client, sgd(ours), ours)),
     ]
     with distributed(client, sgd(ours), ours) as optimizer:
@@ -267,6 +304,8 @@ def test_what_cannot_work_is_rejected_by_name(client):
         "no weight matrix": lambda: setattr(net.ids, "weight", net.head.weight),
         "SGD with momentum": lambda: distributed(client, torch.optim.SGD(net.parameters(), 0.1, 0.9), net),
         "AdamW with weight decay": lambda: distributed(client, torch.optim.AdamW(net.parameters()), net),
+        "only embedding tables, so it cannot store 'head.weight'": lambda: distributed(client, sgd(net.ids), net),
+        "as SparseAdam does": lambda: distributed(client, torch.optim.SparseAdam(net.parameters()), net),
         "'ids' has no optimizer": lambda: distributed(client, sgd(net.head), net),
         "which DiLoCo does not": lambda: DiLoCo(net, sgd(net), name="never", servers=client),
         "or a process group does not": lambda: distributed(client, sgd(net), net, process_group=object()),
