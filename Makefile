@@ -184,7 +184,7 @@ bench-recipe: install $(TORCH_STAMP) ## The standard PyTorch recipe compared wit
 
 .PHONY: bench-check
 bench-check: install ## Whether a ratio of the stored results fell by more than a fifth below benchmarks/baseline.json
-	@$(BIN)/python -m benchmarks.check $(wildcard docs/benchmarks/*.json)
+	@$(BIN)/python -m benchmarks.check $$(grep -l '"ratios"' docs/benchmarks/*.json)
 
 .PHONY: clean
 clean: ## Remove environments, caches and build outputs
