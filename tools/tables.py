@@ -46,6 +46,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "commit": lambda: commits.table(stored("commit")),
     "protocols": lambda: protocols.table(stored("protocols")),
     "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),
+    "push-pull-small": lambda: push_pull.table(stored("push_pull-small")),
     "push-pull-optimizer": lambda: push_pull.table(stored("push_pull-optimizer")),
     "kernels": lambda: kernels.table(stored("kernels")),
     "push-pull-peers": lambda: push_pull.peers(stored("push_pull-figures")),
