@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from paramserver.worker.errors import InvalidArgument
 
 BOUNDED_MS_MAX = 86_400_000
-"""A day. A longer bound is a mistake: without `consistency` any committed state will do."""
+"""A day. A longer bound is a mistake: with `min_version=0` any committed state will do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +22,8 @@ class Consistency:
 
     linearizable: bool = False
     bounded_ms: int = 0
+    optional: bool = False
+    """If no replica can confirm its state, any committed state is accepted."""
 
 
 ANY = Consistency()
@@ -30,6 +32,8 @@ LINEARIZABLE = Consistency(linearizable=True)
 
 It costs one round of heartbeats and needs a quorum.
 """
+NEWEST = Consistency(linearizable=True, optional=True)
+"""The default for a handle without a rank (R7 newest-reads)."""
 
 
 def bounded(age_ms: int) -> Consistency:

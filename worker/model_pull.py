@@ -76,8 +76,9 @@ class ModelPull:
         """Read the weights.
 
         By default all blocks have the same version: `step` for a handle with a rank, and otherwise the newest that all
-        blocks have. With `min_version` or `consistency`, each block is read separately, so versions may differ by one
-        during training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
+        blocks have. Without a quorum, or with `if_newer_than`, a replica that is behind may answer with an older one.
+        With `min_version` or `consistency`, each block is read separately, so versions may differ by one during
+        training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
 
         In asynchronous training, each block is read as it is now, and includes all steps of this handle's rank.
         `version` is rejected, and `if_newer_than` returns None unless all blocks have a higher version.

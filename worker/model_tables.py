@@ -59,7 +59,8 @@ class Table:
 
         A key without a row gets its initial value, and the lookup does not create the row. By default, a handle with a
         rank reads the version for its next step, after waiting for a step in flight. A handle without a rank reads the
-        newest version. In asynchronous training, rows are read as they are now, and `version` is rejected.
+        newest version, or possibly an older one without a quorum. In asynchronous training, rows are read as they are
+        now, and `version` is rejected.
 
         Args:
             keys: Integers of any shape, with repeats: a list, or a NumPy, CuPy or PyTorch array.

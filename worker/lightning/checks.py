@@ -10,6 +10,7 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
 from paramserver.worker.client import Client
+from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound
 
 log = logging.getLogger("paramserver")
@@ -73,7 +74,7 @@ def check_checkpoint(client: Client, name: str, path: object, step: int) -> None
     """Raises FailedPrecondition unless the servers are at the checkpoint's step. This creates no model."""
     try:
         with client.model(name) as reader:
-            current = min(reader.pull(min_version=0).versions)
+            current = min(reader.pull(consistency=LINEARIZABLE).versions)
     except NotFound:
         current = 0
     if step != current:

@@ -7,6 +7,7 @@ from collections.abc import Collection
 
 from paramserver.wire.codecs import Values
 from paramserver.worker.concurrency.tasks import first_of
+from paramserver.worker.consistency import ANY, NEWEST
 from paramserver.worker.errors import Gone
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import PulledBlock, Puller, Want
@@ -31,8 +32,9 @@ class NewestPuller:
             # A reader that polls must not fetch the updated blocks of an abandoned step each time.
             if min((await self._puller.versions(blocks)).values()) <= newer_than:
                 return None
+        consistency = NEWEST if newer_than is None else ANY  # Polling must not cost a round of heartbeats.
         while True:
-            got = await self._puller.pull(Want(None, least, newer_than=newer_than), target, blocks)
+            got = await self._puller.pull(Want(None, least, consistency, newer_than), target, blocks)
             if not any(one.fresh for one in got.values()):
                 return None
             newest = max(got.values()).version

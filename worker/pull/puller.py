@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -190,17 +190,23 @@ class Puller:
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
         gone: dict[str, Refusal] = {}
         asked: set[str] = set()
+        unconfirmed: set[str] = set()
         # How long each replica that refused wants to be left alone; the next round begins after the shortest time.
         later_ms: list[int] = []
         first_round = True
         while missing:
             waiting = self._candidates(shard.group, asked)
+            # Replicas that were only slow or busy get a second round before an old state is accepted.
+            if not waiting and unconfirmed and (asked <= unconfirmed or not first_round):
+                await self._piece(shard, missing, replace(order, want=replace(order.want, consistency=ANY)))
+                return
             if not waiting:
                 reachable = [one for one in self._cluster.addresses(shard.group) if self._network.reachable(one)]
                 if gone and all(one in gone for one in reachable):
                     raise to_error(next(iter(gone.values())))
                 await asyncio.sleep(backoff.next_s(min(later_ms, default=0)))
                 asked.clear()
+                unconfirmed.clear()
                 later_ms.clear()
                 first_round = False
                 continue
@@ -218,6 +224,9 @@ class Puller:
                 self._replicas.note_silence(address)
                 self.problems[shard.group] = str(silent)
             except Refusal as refusal:
+                if refusal.reason is Reason.UNCONFIRMED and order.want.consistency.optional:
+                    unconfirmed.add(address)
+                    continue
                 later_ms.append(refusal.retry_after_ms)
                 if refusal.reason is Reason.GONE:
                     if not order.want.pinned:

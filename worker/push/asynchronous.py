@@ -18,7 +18,7 @@ from paramserver.wire.listing import listed
 from paramserver.wire.spec import Mode
 from paramserver.wire.tables.keys import Hashes
 from paramserver.worker.cluster.rank_lease import RankLease
-from paramserver.worker.consistency import ANY, LINEARIZABLE, Consistency
+from paramserver.worker.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
 from paramserver.worker.pull.puller import PulledBlock, Want
 from paramserver.worker.push.engine import ABSENT_HINT, Arrived, Engine, StepInFlight, mark
@@ -126,7 +126,7 @@ class AsyncEngine(Engine):
         if want is None and self._flight is not None and self.in_flight and self._flight.control.rows is not None:
             await asyncio.wait([self._flight.done])
         self.check()
-        want = want or Want()
+        want = want or Want(consistency=NEWEST if self.rank is None else ANY)
         self._reject_version(want.version)
         found = await self.rows.read(hashes, self._want(self.step, want.min_version, want.consistency))
         if not self.layout.blocks:
@@ -155,6 +155,8 @@ class AsyncEngine(Engine):
             if min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
                 return None
             least = max(least, if_newer_than + 1)
+        elif self.rank is None and min_version is None and consistency is ANY:
+            consistency = NEWEST
         got = await self._puller.pull(self._want(self.step, least, consistency), tensors.flat, blocks)
         self._note(got, with_weights=True)
         return mark(tensors, got)

@@ -30,7 +30,7 @@ from paramserver.worker.cluster.rank_lease import RankLease, claim_free
 from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.consistency import ANY, Consistency
+from paramserver.worker.consistency import ANY, NEWEST, Consistency
 from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, RankTaken
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
@@ -497,7 +497,7 @@ class Engine:
         self.check()
         if want is None and self.rank is not None:
             return await self.at_own_step(lambda version: self.rows.read(hashes, Want(version)))
-        return await self.rows.read(hashes, want or Want())
+        return await self.rows.read(hashes, want or Want(consistency=NEWEST))
 
     async def at_own_step(self, read: Callable[[int], Awaitable[T]]) -> T:
         """Read the version that this rank computes its next step with. If a step was submitted, wait for it first. An

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import torch
 
+from paramserver import LINEARIZABLE
 from paramserver.torch import DistributedOptimizer
 
 _names = itertools.count()
@@ -75,4 +76,4 @@ def assert_equal(net: torch.nn.Module, expected: torch.nn.Module) -> None:
 def servers_step(optimizer: DistributedOptimizer) -> int:
     """The highest version of any block."""
     with contextlib.closing(optimizer._client.model(optimizer.model.name)) as reader:
-        return max(reader.pull(min_version=0).versions)
+        return max(reader.pull(consistency=LINEARIZABLE).versions)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import paramserver
+from paramserver.wire.errors import Reason, Refusal
 from paramserver.worker import errors
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, client_of, gradients, model_of
@@ -47,6 +48,30 @@ def test_without_a_quorum_a_linearizable_pull_ends_with_the_reason_and_a_bounded
             model.pull(consistency=paramserver.bounded(399), timeout=0.1)
         cluster.no_quorum.clear()
         model.pull(consistency=paramserver.LINEARIZABLE)
+
+
+@pytest.mark.usefixtures("client_time")
+@pytest.mark.parametrize("busy_rounds", [0, 1, 2])
+def test_a_default_pull_accepts_an_old_state_only_after_busy_replicas_had_a_second_chance(monkeypatch, busy_rounds):
+    cluster, asked = FakeCluster(), []
+    answer = cluster.pull
+
+    def pull(address, request):
+        node = cluster.node_at(address)
+        if request.group == 2:
+            asked.append((node, request.linearizable))
+            if request.linearizable and (node != 1 or asked.count((1, True)) <= busy_rounds):
+                raise Refusal(Reason.BUSY if node == 1 else Reason.UNCONFIRMED, "not now")
+        return answer(address, request)
+
+    with client_of(cluster) as client:
+        reader = client.model(model_of(client).name)
+        monkeypatch.setattr(cluster, "pull", pull)
+        assert reader.pull().version == 0
+        assert [linearizable for _, linearizable in asked].count(False) == (busy_rounds == 2)
+        asked.clear()
+        assert reader.pull(if_newer_than=0) is None
+        assert [linearizable for _, linearizable in asked] == [False]
 
 
 def test_an_answer_that_is_older_than_its_bound_is_no_answer() -> None:
