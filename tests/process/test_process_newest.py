@@ -48,6 +48,7 @@ def test_a_default_read_is_current_with_a_quorum_and_still_succeeds_without_one(
         for _ in range(STEPS):
             model.push(ONES, rows={"ids": ([7], np.ones((1, 1), np.float32))}).result()
         assert versions_read(client, "m") == {STEPS}
+        assert all(model.pull(if_newer_than=STEPS - 1) is not None for _ in range(9))
 
         model.close()
         for node in cluster.addresses.keys() - {behind}:

@@ -152,7 +152,9 @@ class AsyncEngine(Engine):
         self._reject_version(version)
         least = max(min_version or 0, self._seen)
         if if_newer_than is not None:
-            if min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
+            # A replica that is behind may report less than this handle has already seen.
+            known = self._seen > if_newer_than
+            if not known and min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
                 return None
             least = max(least, if_newer_than + 1)
         elif self.rank is None and min_version is None and consistency is ANY:
