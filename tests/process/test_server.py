@@ -110,6 +110,7 @@ def test_a_step_of_two_ranks_from_create_to_pull(cluster: Cluster, anna: Client,
         weights = expected(weights, gradients)
         for seen in ranks.step(step, gradients):
             np.testing.assert_array_equal(seen, weights)
+    caught_up(cluster)
     for node in cluster.addresses:  # any replica serves exactly this version, and then a minimum too
         np.testing.assert_array_equal(anna.pull(opened, node=node, version=3), weights)
         np.testing.assert_array_equal(anna.pull(opened, node=node, min_version=1), weights)
