@@ -29,5 +29,5 @@ def headline(recipe: Result, figures: Result) -> str:
         f"- **Failover.** Killing the leader stalls a 17,226-parameter model for a median of {median(small):.0f} ms, "
         f"and at worst {max(small):.0f} ms ({len(small)} kills). The worst of all {len(stalls)} kills in "
         f"[{len(kills)} workloads](docs/benchmarks/faults.md), with models of up to 64 MB, is {max(stalls):.0f} ms. "
-        "The other workloads predate a fix for overlapping elections."
+        "Two of these workloads predate a fix for overlapping elections."
     )
