@@ -73,7 +73,7 @@ test: ## Lint and all tests except adapters and long seed sweeps (about 20 minut
 	@tools/test.sh
 
 .PHONY: test-long
-test-long: $(STAMP) ## The long seed sweeps of the simulator, which make test leaves out (about two minutes)
+test-long: $(STAMP) ## The long seed sweeps of the simulator, which make test leaves out (up to 20 minutes on two cores)
 	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS)
 
 $(JAX_STAMP): tools/jax-requirements.txt
