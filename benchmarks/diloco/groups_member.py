@@ -15,6 +15,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import paramserver.torch
+from benchmarks.common.gloo import exit_without_teardown
 from benchmarks.diloco.events import await_file
 from benchmarks.diloco.groups import GROUP_SIZE, WORKERS
 from benchmarks.diloco.torch_model import BATCH, CONTEXT, characters, network
@@ -61,7 +62,7 @@ def main() -> None:
     mesh = init_device_mesh("cpu", (WORKERS, GROUP_SIZE), mesh_dim_names=("worker", "process"))["process"]
     for kind in work["kinds"]:
         train(work, kind, mesh)
-    dist.destroy_process_group()
+    exit_without_teardown()
 
 
 if __name__ == "__main__":

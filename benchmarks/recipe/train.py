@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
+from benchmarks.common.gloo import exit_without_teardown
 from benchmarks.recipe import checkpoints, workload
 from benchmarks.recipe.settings import ACCUMULATION, MAX_GRAD_NORM, MODEL, WORKERS, Settings
 
@@ -70,7 +71,6 @@ def on_ddp(net: torch.nn.Module, settings: Settings, rank: int, directory: Path)
         if settings.interval and (step + 1) % settings.interval == 0:
             checkpoints.save(directory, step + 1, shared, loader)
         yield step, loss, norm.item()
-    dist.destroy_process_group()
 
 
 def in_one_process(net: torch.nn.Module, settings: Settings) -> Steps:
@@ -104,6 +104,8 @@ def main(directory: Path, settings: Settings) -> None:
                 sys.exit("the launcher has exited")
     weights = b"".join(parameter.detach().numpy().tobytes() for parameter in net.parameters())
     (directory / f"rank{rank}.sha256").write_text(hashlib.sha256(weights).hexdigest())
+    if settings.system == "ddp":
+        exit_without_teardown()
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, Dataset
 
+from benchmarks.common.gloo import exit_without_teardown
 from paramserver.lightning import ParamServerStrategy
 
 SAMPLES = 40
@@ -163,3 +164,5 @@ def run(directory: Path, name: str) -> None:
 if __name__ == "__main__":
     for one in sys.argv[2:]:
         run(Path(sys.argv[1]).resolve() / one, one)
+    if "ddp" in sys.argv[2:]:
+        exit_without_teardown()

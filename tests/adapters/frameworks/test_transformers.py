@@ -20,6 +20,7 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
+from benchmarks.common.gloo import exit_without_teardown
 from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.processes import Child
@@ -191,7 +192,7 @@ def compare_with_ddp(directory: Path) -> None:
     with pytest.raises(FailedPrecondition, match="process group"):
         Trainer(stock.model, stock.args)
     train_and_report(stock, directory, "ddp")
-    torch.distributed.destroy_process_group()
+    exit_without_teardown()
 
 
 def test_two_ranks_under_torchrun_match_ddp(servers: str, tmp_path: Path) -> None:
