@@ -6,16 +6,22 @@ import itertools
 from collections import Counter
 
 import lightning as L
+import numpy as np
 import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint, StochasticWeightAveraging
 from lightning.pytorch.plugins import MixedPrecision
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
+import paramserver
 from paramserver import errors
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lightning import ParamServerStrategy
+from paramserver.worker.lightning.checks import check_checkpoint
 from tests.adapters.frameworks.lightning_job import Classifier, History, Kill, Samples
+from tests.process.raw_client import caught_up
+from tests.process.small import SMALL
+from tests.process.test_process_upgrade import CALM
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 
@@ -167,6 +173,22 @@ def test_ckpt_path_must_be_of_the_servers_step(servers, tmp_path):
     with pytest.raises(errors.FailedPrecondition, match=r"step 10, which is newer than .* at step 0"):
         new.fit(ckpt_path=last)
     assert_identical(run.fit(ckpt_path=last), new.fit())
+
+
+def test_ckpt_path_is_not_compared_with_a_replica_that_is_behind():
+    options = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "1", "--prefer-after-ms", "0"))
+    weights = {"w": np.zeros(3, np.float32)}
+    with (
+        Cluster(options=options, links=True) as cluster,
+        paramserver.connect(cluster.endpoints, pull_policy="round_robin", timeout=60) as client,
+    ):
+        model = client.model("m", weights, optimizer=paramserver.sgd(1.0), initial=weights, rank=0)
+        caught_up(cluster)
+        cluster.links.isolate(min(cluster.addresses.keys() - set(cluster.await_leaders([0, 1]).values())))
+        model.push(weights).result()
+        for _ in range(6):  # Every replica gets a turn.
+            with pytest.raises(errors.FailedPrecondition, match=r"step 0, which is older than .* at step 1"):
+                check_checkpoint(client, "m", "old.ckpt", 0)
 
 
 def test_stored_results_are_not_reported_for_other_test_data(servers, monkeypatch):
