@@ -5,7 +5,8 @@ limits its TCP window to what the path holds plus a fixed allowance. Only the al
 short, and connections share the link in proportion to them, whatever its rate is.
 
 Invariants: no byte on the connection changes, so the other end needs no support (N1 window-only); a connection within
-one host, or with a long round trip, is left alone. Must not know: frames, who the other end is.
+one host, with a long round trip, or on a kernel that may mishandle the limit, is left alone. Must not know: frames, who
+the other end is.
 """
 
 from __future__ import annotations
@@ -13,18 +14,24 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import os
+import re
 import socket
 import struct
 import sys
 import time
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 ENVIRONMENT = "PARAMSERVER_FLOW_CONTROL"
 LANE_BYTES = 32 << 10
 """The allowance of a connection between a worker and a server."""
 REPLICATION_BYTES = 128 << 10
 """The allowance of a connection between servers. It is larger because every worker waits for a replicated block."""
+SEGMENTS_MIN = 4
+"""With room for fewer segments, each one waits for a TCP timer. All allowances grow alike until a lane has so many."""
+LINUX_MIN = (6, 7)
+"""From 5.15 until commit 58d3aade20cd, limiting a closed window closes it for good. The window can close right after a
+check, and distributions backport both the bug and the fix, so only this release and later ones are known to be safe."""
 NEAR_S = 0.002
 """The longest round trip of a local network. On longer paths, TCP's own control is better than a fixed allowance."""
 SLACK_S = 0.002
@@ -38,8 +45,17 @@ SAMPLE_BYTES = 32 << 10
 """Fewer bytes do not show a rate."""
 SAMPLE_WINDOWS = 8
 """The rate is measured over this many windows."""
-_TCP_INFO = struct.Struct("=128xQ12xI")
-"""`tcpi_bytes_received` and `tcpi_min_rtt` of Linux's `struct tcp_info`."""
+_TCP_INFO = struct.Struct("=84xI40xQ12xI80xI")
+"""`tcpi_advmss`, `tcpi_bytes_received`, `tcpi_min_rtt` and `tcpi_rcv_wnd` of Linux's `struct tcp_info`."""
+
+
+class _Path(NamedTuple):
+    segment_bytes: int
+    received_bytes: int
+    round_trip_s: float
+    """The shortest recent round trip."""
+    window_bytes: int
+    """The receive window that was last announced."""
 
 
 class Window:
@@ -80,9 +96,17 @@ class Window:
         self._usual_bytes_per_s = usual
 
 
+def _enabled() -> bool:
+    if sys.platform != "linux":
+        return False
+    if (setting := os.environ.get(ENVIRONMENT)) in ("on", "off"):
+        return setting == "on"
+    return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= LINUX_MIN
+
+
 def controlled(connection: socket.socket, allowance: int) -> socket.socket:
     """The connection to use in place of this blocking one. It is the same one if there is nothing to control."""
-    if sys.platform != "linux" or os.environ.get(ENVIRONMENT) == "off":
+    if not _enabled():
         return connection
     try:
         here, there = connection.getsockname()[0], connection.getpeername()[0]
@@ -98,39 +122,45 @@ class ControlledSocket:
 
     def __init__(self, connection: socket.socket, allowance: int) -> None:
         self._connection = connection
-        self._window = Window(allowance)
+        path = self._path()
+        self._window = Window(max(allowance, allowance * SEGMENTS_MIN * path.segment_bytes // LANE_BYTES))
+        self._limited = False
         self._uses_bbr = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"bbr")
-        self._limit(self._path()[1])
+        self._limit(path)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connection, name)
 
-    def _path(self) -> tuple[int, float]:
-        """The bytes that have arrived so far, and the shortest round trip in seconds."""
+    def _path(self) -> _Path:
         info = self._connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        received, round_trip_us = _TCP_INFO.unpack(info)
-        return received, round_trip_us / 1e6
+        # Linux reports the window since 6.2. A field that the kernel lacks reads as a very large number.
+        segment, received, round_trip_us, window = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\xff"))
+        return _Path(segment, received, round_trip_us / 1e6, window)
 
-    def _limit(self, round_trip_s: float) -> None:
-        """Repeated even if nothing has changed, because the kernel raises the limit whenever it enlarges its buffer."""
-        size = self._window.size if round_trip_s <= NEAR_S else WINDOW_BYTES_MAX
-        self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP, size)
+    def _limit(self, path: _Path) -> None:
+        """Repeated even if nothing has changed, because the kernel raises the limit whenever it enlarges its buffer.
+        A long path needs a call only to lift the limit that it got while it was short."""
+        near = path.round_trip_s <= NEAR_S
+        if path.window_bytes and (near or self._limited):
+            size = self._window.size if near else WINDOW_BYTES_MAX
+            self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP, size)
+            self._limited = near
 
     def recv_into(self, buffer: memoryview, nbytes: int = 0, flags: int = 0) -> int:
         """May return fewer bytes than `MSG_WAITALL` asks for."""
         if len(buffer) < SAMPLE_BYTES:
             return self._connection.recv_into(buffer, nbytes, flags)
-        before, began_s = self._path()[0], time.perf_counter()
+        before, began_s = self._path().received_bytes, time.perf_counter()
         count = self._connection.recv_into(buffer[: min(nbytes or len(buffer), self._window.sample_bytes)], 0, flags)
-        after, round_trip_s = self._path()
+        path = self._path()
         # What arrived, not what was read: bytes that had waited in the kernel would look like a very fast link.
-        if after - before >= SAMPLE_BYTES:
-            self._window.update((after - before) / (time.perf_counter() - began_s), round_trip_s)
-        self._limit(round_trip_s)
+        if (arrived := path.received_bytes - before) >= SAMPLE_BYTES:
+            self._window.update(arrived / (time.perf_counter() - began_s), path.round_trip_s)
+        self._limit(path)
         return count
 
     def sendmsg(self, buffers: Sequence[memoryview]) -> int:
-        if self._uses_bbr and self._path()[1] <= NEAR_S:
+        if self._uses_bbr and self._path().round_trip_s <= NEAR_S:
             self._leave_bbr()
         return self._connection.sendmsg(buffers)
 

@@ -1,6 +1,8 @@
 """The receive windows that share a link: on a model of a link, and on sockets between two hosts."""
 
+import os
 import socket
+import struct
 import threading
 from contextlib import closing, contextmanager
 
@@ -63,6 +65,90 @@ def test_a_link_that_has_become_slower_gets_a_short_queue_again():
 def test_connections_within_a_host_are_left_alone():
     with socket.create_server(("127.0.0.2", 0)) as listener, socket.create_connection(listener.getsockname()) as one:
         assert flow.controlled(one, LANE_BYTES) is one
+
+
+class MockSocket:
+    """Reports a path in Linux's `struct tcp_info`, and records the window limits that it gets."""
+
+    def __init__(self, *, segment=1448, round_trip_us=200, window=65_535, info_bytes=280):
+        self.segment, self.round_trip_us, self.window, self.info_bytes = segment, round_trip_us, window, info_bytes
+        self.limits = []
+
+    def getsockname(self):
+        return "192.0.2.1", 1
+
+    def getpeername(self):
+        return "192.0.2.2", 1
+
+    def getsockopt(self, level, option, size):
+        if option == socket.TCP_CONGESTION:
+            return b"cubic"
+        info = bytearray(280)
+        for offset, value in {84: self.segment, 148: self.round_trip_us, 232: self.window}.items():
+            struct.pack_into("=I", info, offset, value)
+        return bytes(info[: min(size, self.info_bytes)])
+
+    def setsockopt(self, level, option, value):
+        assert option == socket.TCP_WINDOW_CLAMP
+        self.limits.append(value)
+
+    def recv_into(self, buffer, nbytes, flags):
+        return len(buffer)
+
+
+BLOCK = memoryview(bytearray(1 << 20))
+
+
+@pytest.fixture(autouse=True)
+def _on_any_kernel(monkeypatch):
+    monkeypatch.setenv(flow.ENVIRONMENT, "on")
+
+
+@pytest.mark.parametrize(
+    ("release", "limited"),
+    [
+        ("5.14.0-362.8.1.el9_3.x86_64", False),
+        ("5.15.0-91-generic", False),
+        ("6.6.0", False),
+        ("6.7.0", True),
+        ("6.12.9+deb13", True),
+        ("7.0", True),
+    ],
+)
+def test_kernels_that_may_stall_get_no_limit_by_default(monkeypatch, release, limited):
+    monkeypatch.delenv(flow.ENVIRONMENT)
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "host", release, "", "x86_64")))
+    flow.controlled(mock := MockSocket(), LANE_BYTES).recv_into(BLOCK, 0, 0)
+    assert bool(mock.limits) == limited
+
+
+def test_the_environment_turns_it_on_for_a_kernel_that_does_not_report_the_window():
+    flow.controlled(mock := MockSocket(info_bytes=232), LANE_BYTES)
+    assert mock.limits == [LANE_BYTES]
+
+
+def test_a_closed_window_is_limited_only_after_it_has_opened():
+    connection = flow.controlled(mock := MockSocket(window=0), LANE_BYTES)
+    connection.recv_into(BLOCK)
+    assert mock.limits == []
+    mock.window = 1448
+    connection.recv_into(BLOCK)
+    assert mock.limits == [LANE_BYTES]
+
+
+def test_a_long_path_gets_no_call_except_to_lift_an_earlier_limit():
+    connection = flow.controlled(mock := MockSocket(round_trip_us=50_000), LANE_BYTES)
+    for mock.round_trip_us in (50_000, 200, 50_000, 50_000):
+        connection.recv_into(BLOCK)
+    assert mock.limits == [LANE_BYTES, flow.WINDOW_BYTES_MAX]
+
+
+@pytest.mark.parametrize("segment", [536, 1448, 8948, 65_468])
+def test_a_window_holds_four_segments_and_replication_keeps_its_share(segment):
+    flow.controlled(lane := MockSocket(segment=segment), LANE_BYTES)
+    flow.controlled(replication := MockSocket(segment=segment), REPLICATION_BYTES)
+    assert lane.limits == [max(LANE_BYTES, 4 * segment)]
+    assert replication.limits == [4 * lane.limits[0]]
 
 
 @contextmanager
