@@ -2,7 +2,6 @@
 `pip install 'paramserver[torch]'`."""
 
 try:
-    import paramserver.worker.torch_group  # noqa: F401 - adds the support for process groups
     from paramserver.worker.diloco import DiLoCo as DiLoCo
     from paramserver.worker.pytorch.embeddings import Embedding as Embedding
     from paramserver.worker.pytorch.embeddings import EmbeddingBag as EmbeddingBag

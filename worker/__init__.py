@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     from paramserver.worker.link import Link
     from paramserver.worker.locks import Lock
     from paramserver.worker.model import Model
+    from paramserver.worker.model_steps import Handover
     from paramserver.worker.model_tables import Table, TableRows, Tables
     from paramserver.worker.publish.export import load_weights
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
     from paramserver.worker.publish.table_readers import TableCopy, TableReader, TableReaders
-    from paramserver.worker.push.handover import Handover
     from paramserver.worker.replaying import replay
     from paramserver.worker.spec import Spec, asp, bsp, rounds, ssp
     from paramserver.worker.tensors import Contributed, Pushed, Tensors
@@ -38,7 +38,7 @@ _HOMES = {
     "LINEARIZABLE": "paramserver.worker.consistency",
     "bounded": "paramserver.worker.consistency",
     "Future": "paramserver.worker.futures",
-    "Handover": "paramserver.worker.push.handover",
+    "Handover": "paramserver.worker.model_steps",
     "Link": "paramserver.worker.link",
     "Lock": "paramserver.worker.locks",
     "LossScale": "paramserver.worker.device.scaling",

@@ -40,11 +40,12 @@ from paramserver.worker.environment import from_environment
 from paramserver.worker.futures import settled
 from paramserver.worker.locks import AsyncLock
 from paramserver.worker.model import Model as BlockingModel
+from paramserver.worker.model import components
 from paramserver.worker.model_gather import Gathered
+from paramserver.worker.model_steps import Handover as BlockingHandover
 from paramserver.worker.param_groups import Hyperparameters, ParamGroups
 from paramserver.worker.pull.replicas import PullPolicy
 from paramserver.worker.push.gradients import Counts, Norms
-from paramserver.worker.push.handover import Handover as BlockingHandover
 from paramserver.worker.push.initial_values import Initial
 from paramserver.worker.spec import Mode, Shapes, Spec
 from paramserver.worker.tables.gradient import Rows
@@ -339,6 +340,7 @@ class Model:
 
     def __init__(self, model: BlockingModel) -> None:
         self._model = model
+        self._handle, self._pulls, self._steps, self._rounds, self._gathers = components(model)
 
     @property
     def name(self) -> str:
@@ -433,8 +435,7 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.pull`][].
         """
-        model = self._model
-        return await settled(model._start_pull(tensors, version, min_version, consistency, if_newer_than, timeout, out))
+        return await settled(self._pulls.start(tensors, version, min_version, consistency, if_newer_than, timeout, out))
 
     def buffer(self) -> Tensors:
         """Allocate a gradient array of each tensor's shape.
@@ -515,14 +516,14 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.begin`][].
         """
-        return Handover(await settled(self._model._start_begin(step, out, hyperparameters, table_rates)))
+        return Handover(await settled(self._steps.begin(step, out, hyperparameters, table_rates)))
 
     async def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
         """Exchange a small value with the other ranks.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.gather`][].
         """
-        return await settled(self._model._start_gather(value, step, key, timeout))
+        return await settled(self._gathers.start(value, step, key, timeout))
 
     @property
     def grad_norm(self) -> float | None:
@@ -572,7 +573,7 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.join`][].
         """
-        return await settled(self._model._start_join(timeout))
+        return await settled(self._rounds.join(timeout))
 
     async def contribute(
         self,
@@ -595,7 +596,7 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.leave`][].
         """
-        await settled(self._model._start_leave(timeout))
+        await settled(self._rounds.leave(timeout))
 
     def why(self) -> str:
         """Describe what the step in flight is waiting for.
@@ -618,7 +619,7 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.set_learning_rate`][].
         """
-        return await settled(self._model._start_set_learning_rate(value, from_step, timeout))
+        return await settled(self._handle.set_learning_rate(value, from_step, timeout))
 
     async def save(
         self,
@@ -633,7 +634,7 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.save`][].
         """
-        return await settled(self._model._start_save(path, step, timeout, progress, weights_only))
+        return await settled(self._handle.save(path, step, timeout, progress, weights_only))
 
     async def close(self, *, release: bool = True) -> None:
         """Close the handle.

@@ -50,9 +50,10 @@ from paramserver.worker.errors import (
 from paramserver.worker.file_limit import check_descriptors
 from paramserver.worker.futures import Future
 from paramserver.worker.locks import ClientLocks
-from paramserver.worker.model import Model
+from paramserver.worker.model import Model, components
 from paramserver.worker.model_admin import ModelAdmin
 from paramserver.worker.model_creation import ModelCreator
+from paramserver.worker.model_handle import Handle
 from paramserver.worker.param_groups import ParamGroups, checked_norm, plan_of
 from paramserver.worker.pull.replicas import PullPolicy, Replicas, checked_policy
 from paramserver.worker.push.gradients import GradientPreparer, Norms
@@ -420,8 +421,8 @@ class Client(ClientLocks, ModelAdmin):
         push, back = gradient_codec_of("codec", codec), codec_of("weights_codec", weights_codec)
         if rank is not None:
             check_rank(rank, spec.named(name) if spec is not None else None)
-        model = Model(name, calls=self._calls, admin=self, closed=self._forget_model)
-        model._plan = plan
+        handle = Handle(name, self._calls, self, plan)
+        model = Model(handle, self._forget_model)
         initializer = Initializer(
             network=self._network,
             cluster=self._cluster,
@@ -445,7 +446,7 @@ class Client(ClientLocks, ModelAdmin):
                     check_rank(rank, described.spec)
                 described = await initializer.run(described, None)
             try:
-                await model._start(
+                await handle.open(
                     described,
                     rank,
                     before=self._rank_before(name),
@@ -464,7 +465,7 @@ class Client(ClientLocks, ModelAdmin):
                     await asyncio.to_thread(self._file.note, name, model.rank)
             except asyncio.CancelledError:
                 # The caller never gets this handle. The rank stays with this session, which may claim it again at once.
-                await model._engine.close(release=False)
+                await handle.engine.close(release=False)
                 raise
             with self._lock:
                 self._models.append(model)
@@ -512,7 +513,7 @@ class Client(ClientLocks, ModelAdmin):
         if release:
             self._release_locks()
         for model in models:
-            release = model._close(release) and release  # where nobody answers, not every model waits for that
+            release = components(model).handle.close(release) and release  # only one model waits for dead servers
         try:
             outcome(self._calls.thread.submit(self._shut()), CLOSE_TIMEOUT_S)
         except (ParameterServerError, TimeoutError):

@@ -26,7 +26,7 @@ from paramserver.worker.device.outgoing import Outgoing
 from paramserver.worker.device.scaling import LossScale
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.futures import Future
-from paramserver.worker.model import Model
+from paramserver.worker.model import Model, steps_of
 from paramserver.worker.tensors import Tensors
 
 
@@ -72,9 +72,10 @@ class Link:
                 "open it with non_finite=NonFinite.SKIP: a step that overflows is left out by all ranks together",
             )
         self._model = model
+        self._steps = steps = steps_of(model)
         self._scale = loss_scale
-        layout, backend = model._engine.layout, self.device.backend()
-        self._outgoing = Outgoing(layout, model._preparer.codec, backend, model._preparer.frozen)
+        layout, backend = steps.layout, self.device.backend()
+        self._outgoing = Outgoing(layout, steps.preparer.codec, backend, steps.preparer.frozen)
         self._incoming = Incoming(layout, model.weights_codec, backend)
 
     @property
@@ -217,14 +218,11 @@ class Link:
     # --- parts
 
     def _begin(self) -> None:
-        self._model._check()  # for each gradient, because a process that forked must not touch the device
+        self._steps.check()  # for each gradient, because a process that forked must not touch the device
         if not self._outgoing.begun:
             self._rest()
             self._outgoing.factor = 1.0 / self.loss_scale
 
     def _rest(self) -> None:
-        self._model._check()
-        if self._model._handover is not None:
-            raise FailedPrecondition(f"step {self._model.step} was begun but not finished", "finish() it first")
-        if self._model._in_flight():
-            raise FailedPrecondition(f"step {self._model.step} is still in flight", "wait() for it first")
+        self._steps.check()
+        self._steps.check_idle()

@@ -1,160 +1,35 @@
-"""The methods of `Model` that read weights: `pull` and `pull_later`.
+"""The component of `Model` that reads weights.
 
-Owns what these calls check, their budgets, and where the weights go. Invariant: arrays of the caller's are filled when
-all weights are there, and a call that fails does not touch them. Must not know: steps in flight, streams, leaders.
+It checks the arguments of a pull and decides where the weights go. The caller's arrays are filled only when all weights
+have arrived, so a call that fails does not change them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any
 
 from paramserver.worker.arguments import check_version
-from paramserver.worker.calls import Calls
-from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.consistency import ANY, Consistency
 from paramserver.worker.device.arrays import Destination
-from paramserver.worker.errors import Closed, InvalidArgument
+from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.futures import Future
+from paramserver.worker.model_handle import Handle
 from paramserver.worker.pull.destination import BRIEF_ELEMENTS, Delivery, HeldWeights
-from paramserver.worker.pull.parts import Part, Parts
-from paramserver.worker.push.engine import Engine
+from paramserver.worker.pull.parts import Part
 from paramserver.worker.tensors import StagedWeights, Tensors
 
 if TYPE_CHECKING:
     from paramserver.worker.device.spread import Spread
 
 
-class ModelPull:
-    """The part of `Model` that reads."""
+class Pulls:
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
+        self._spreads: dict[int, Spread] = {}
+        """By the number of the device that weights are copied to."""
 
-    name: str
-    _calls: Calls
-    _engine: Engine
-    _parts: Parts
-    _closed: bool
-    _spreads: dict[int, Spread]
-    """By the number of the device that weights are copied to."""
-
-    @overload
-    def pull(
-        self,
-        tensors: Collection[str] | None = None,
-        *,
-        version: int | None = None,
-        min_version: int | None = None,
-        consistency: Consistency | None = None,
-        if_newer_than: None = None,
-        timeout: float | None = None,
-        out: Mapping[str, Any] | None = None,
-    ) -> Tensors: ...
-
-    @overload
-    def pull(
-        self,
-        tensors: Collection[str] | None = None,
-        *,
-        version: int | None = None,
-        min_version: int | None = None,
-        consistency: Consistency | None = None,
-        if_newer_than: int,
-        timeout: float | None = None,
-        out: Mapping[str, Any] | None = None,
-    ) -> Tensors | None: ...
-
-    def pull(
-        self,
-        tensors: Collection[str] | None = None,
-        *,
-        version: int | None = None,
-        min_version: int | None = None,
-        consistency: Consistency | None = None,
-        if_newer_than: int | None = None,
-        timeout: float | None = None,
-        out: Mapping[str, Any] | None = None,
-    ) -> Tensors | None:
-        """Read the weights.
-
-        By default all blocks have the same version: `step` for a handle with a rank, and otherwise the newest that all
-        blocks have. Without a quorum, or with `if_newer_than`, a replica that is behind may answer with an older one.
-        With `min_version` or `consistency`, each block is read separately, so versions may differ by one during
-        training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
-
-        In asynchronous training, each block is read as it is now, and includes all steps of this handle's rank.
-        `version` is rejected, and `if_newer_than` returns None unless all blocks have a higher version.
-
-        Args:
-            tensors: The names of the tensors to read. The default is all. Only their blocks are sent.
-            version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions. It
-                excludes `min_version`, `consistency` and `if_newer_than`.
-            min_version: Read at least this version of every block.
-            consistency: `LINEARIZABLE` or `bounded(age_ms)`. Without a quorum, the call retries until it times out.
-            if_newer_than: Return None unless some block has a higher version. This check costs a few bytes per block.
-            timeout: Seconds. The default is the client's timeout.
-            out: A `Tensors` with the same names to fill and return, or your own float arrays by name (NumPy, CuPy or
-                DLPack) to fill in addition to the result. It changes only after all weights have arrived, which needs
-                memory for one more copy of the model.
-
-        Returns:
-            A float32 array of each tensor's shape, by name.
-
-        Raises:
-            Gone: The servers no longer keep the version.
-            InvalidArgument: An argument is invalid.
-            DeadlineExceeded: The call timed out.
-            DeviceFailed: Copying to a GPU failed. Only this error leaves `out` partly overwritten.
-        """
-        future = self._start_pull(tensors, version, min_version, consistency, if_newer_than, timeout, out)
-        return self._calls.result(future)
-
-    @overload
-    def pull_later(
-        self,
-        tensors: Collection[str] | None = None,
-        *,
-        version: int | None = None,
-        min_version: int | None = None,
-        consistency: Consistency | None = None,
-        if_newer_than: None = None,
-        timeout: float | None = None,
-        out: Mapping[str, Any] | None = None,
-    ) -> Future[Tensors]: ...
-
-    @overload
-    def pull_later(
-        self,
-        tensors: Collection[str] | None = None,
-        *,
-        version: int | None = None,
-        min_version: int | None = None,
-        consistency: Consistency | None = None,
-        if_newer_than: int,
-        timeout: float | None = None,
-        out: Mapping[str, Any] | None = None,
-    ) -> Future[Tensors | None]: ...
-
-    def pull_later(
-        self,
-        tensors: Collection[str] | None = None,
-        *,
-        version: int | None = None,
-        min_version: int | None = None,
-        consistency: Consistency | None = None,
-        if_newer_than: int | None = None,
-        timeout: float | None = None,
-        out: Mapping[str, Any] | None = None,
-    ) -> Future[Tensors] | Future[Tensors | None]:
-        """Start a `pull` in the background. Do not read `out` until it is done.
-
-        Returns:
-            A future of the result of `pull`.
-
-        Raises:
-            InvalidArgument: An argument is invalid. The future raises the other errors of `pull`.
-        """
-        return self._start_pull(tensors, version, min_version, consistency, if_newer_than, timeout, out)
-
-    def _start_pull(
+    def start(
         self,
         tensors: Collection[str] | None,
         version: int | None,
@@ -164,7 +39,7 @@ class ModelPull:
         timeout: float | None,
         out: Mapping[str, Any] | None,
     ) -> Future[Any]:
-        self._check()
+        self._handle.check()
         for field, value in (
             ("version", version),
             ("min_version", min_version),
@@ -180,9 +55,9 @@ class ModelPull:
             raise InvalidArgument("both version and consistency", "an exact version has one value on every replica")
         if version is not None and if_newer_than is not None:
             raise InvalidArgument("both version and if_newer_than", "pass one of them")
-        part = None if tensors is None else self._parts.of(tensors)
-        target, delivery = self._target(out, part)
-        engine = self._engine
+        part = None if tensors is None else self._handle.parts.of(tensors)
+        target, delivery = self.target(out, part)
+        engine = self._handle.engine
 
         async def work() -> Tensors | None:
             found = await engine.pull(
@@ -195,20 +70,12 @@ class ModelPull:
             )
             return found if found is None or delivery is None else await delivery.of(found)
 
-        return self._calls.start(work(), timeout, f"pull of {self.name!r}", engine.why)
+        return self._handle.calls.start(work(), timeout, f"pull of {self._handle.name!r}", engine.why)
 
-    # --- parts
-
-    def _check(self) -> None:
-        self._calls.check()
-        if self._closed:
-            interpreter_exit.rest()
-            raise Closed(f"model {self.name!r} is closed", "open it again with Client.model()")
-
-    def _target(self, out: Mapping[str, Any] | None, part: Part | None) -> tuple[Any, Delivery | None]:
+    def target(self, out: Mapping[str, Any] | None, part: Part | None) -> tuple[Any, Delivery | None]:
         """The `Target` that receives the weights, and how they get from there into the caller's `out`. No `Delivery`:
         the target itself is returned, because it is new or because the caller decodes it (`StagedWeights`)."""
-        layout = self._engine.layout
+        layout = self._handle.engine.layout
         names = None if part is None else part.names
         if out is None:
             return Tensors(layout, names=names), None
@@ -234,5 +101,5 @@ class ModelPull:
         from paramserver.worker.device.spread import Spread
 
         if number not in self._spreads:
-            self._spreads[number] = Spread(self._engine.layout, of_number(number).backend())
+            self._spreads[number] = Spread(self._handle.engine.layout, of_number(number).backend())
         return self._spreads[number]

@@ -1,39 +1,50 @@
-"""The methods of `Model` that push steps: `push_pull`, `push`, `begin`, `accumulate`, `wait`.
+"""The step interface: how `Model` and the framework adapters push steps.
 
-Owns the checks of what a call was given, and which step is in flight. Invariants: what was handed to `push_pull` is
-copied unless it is a buffer of `buffer()`, which must then rest until the step is done; one step at a time. Must not
-know: streams, leaders, how weights are pulled (`model_pull.py`).
+`Steps` checks the arguments of a step and knows which step is in flight; there is at most one. A gradient is pushed
+complete with `push_pull`, or tensor by tensor through the `Handover` that `begin` returns. Both give its blocks to the
+engine (`push/engine.py`).
+
+A gradient is copied, unless it is a buffer of `Model.buffer`, which must not change until the step is done. If the
+complete gradient must be checked before its first block is sent (S10 whole-gradient-decisions), a `Handover` sends
+nothing before `finish`.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 import threading
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
+import numpy as np
+
 from paramserver.wire.frames import SKIPPED, PushKind
-from paramserver.wire.layout import Flat
-from paramserver.wire.plan import Plan
+from paramserver.wire.layout import Flat, Layout
+from paramserver.wire.listing import listed
+from paramserver.wire.records import Record
 from paramserver.worker.arguments import check_version
+from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.within import within
+from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.futures import Future
 from paramserver.worker.model_creation import start_over
-from paramserver.worker.model_pull import ModelPull
+from paramserver.worker.model_handle import Handle
+from paramserver.worker.model_pull import Pulls
 from paramserver.worker.param_groups import Hyperparameters, plan_of
 from paramserver.worker.pull.destination import Delivery, Target
 from paramserver.worker.pull.parts import Part
+from paramserver.worker.push.block_progress import BlockProgress
 from paramserver.worker.push.control import StepControl
-from paramserver.worker.push.engine import StepInFlight
 from paramserver.worker.push.gradients import GradientPreparer, PreparedGradient
-from paramserver.worker.push.handover import Handover
 from paramserver.worker.push.rounds import MemberEngine
-from paramserver.worker.tables.gradient import Rows, checked_rates
+from paramserver.worker.tables.gradient import NO_ROWS, Payloads, Rows, checked_rates
 from paramserver.worker.tensors import Pushed, Tensors
-from paramserver.worker.transport.retry import Budget
+from paramserver.worker.transport.retry import Budget, check_timeout
 
 T = TypeVar("T")
 
@@ -48,87 +59,103 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
     )
 
 
-class ModelSteps(ModelPull):
-    """The part of `Model` that pushes."""
+class Steps:
+    """The steps of one handle. The public methods of `Model` document the arguments and errors."""
 
-    _lock: threading.Lock
-    _preparer: GradientPreparer
-    _pending: Future[Any] | None
-    """Of the step or contribution that was pushed last."""
-    _handover: Handover | None
-    """The step that `begin` opened and `finish` has not closed yet."""
-    _given: Tensors | None
-    _target_open: Any
-    _delivery: Delivery | None
-    """How the weights after the step in flight get into the caller's `out`."""
-    _plan: Plan
-    """What every step of this handle sends besides its hyperparameters."""
-    _pushed: int
-    """One more than the last step that was submitted."""
-    _between_steps: Callable[[], None] | None
-    """Called by `steps()` before it yields a step, and before it ends."""
+    def __init__(self, handle: Handle, pulls: Pulls) -> None:
+        self._handle = handle
+        self._pulls = pulls
+        self.lock = threading.Lock()
+        self.pending: Future[Any] | None = None
+        """The future of the step or contribution that was pushed last."""
+        self.pushed = 0
+        """One more than the last step that was submitted."""
+        self.between_steps: Callable[[], None] | None = None
+        """Called by `until` before it yields a step, and before it ends."""
+        self._handover: Handover | None = None
+        """The step that was begun and is not finished yet."""
+        self._given: Tensors | None = None
+        self._delivery: Delivery | None = None
+        """How the weights after the step in flight get into the caller's `out`."""
+
+    # --- the state of the handle
+
+    @property
+    def layout(self) -> Layout:
+        return self._handle.engine.layout
+
+    @property
+    def description(self) -> Description:
+        """The model as it was when this handle opened it."""
+        return self._handle.engine.model
+
+    @property
+    def preparer(self) -> GradientPreparer:
+        """Knows which tensors are frozen, and whether blocks may be sent before the gradient is complete."""
+        return self._handle.preparer
+
+    @property
+    def closed(self) -> bool:
+        return self._handle.closed
 
     @property
     def step(self) -> int:
-        """The next step to compute and push. After a restart, it is the model's current step. In asynchronous training
-        each rank counts its own steps."""
-        self._calls.check_process()
-        return self._engine.step
+        self._handle.calls.check_process()
+        return self._handle.engine.step
 
     @property
     def grad_norm(self) -> float | None:
-        """The norm of the last step's mean gradient before clipping, the same on every rank. It is NaN if the step was
-        skipped, and None without `max_grad_norm` or before the first step."""
-        norm = self._engine.norm
-        if self._plan.max_grad_norm is None or not self._pushed:
+        norm = self._handle.engine.norm
+        if self._handle.plan.max_grad_norm is None or not self.pushed:
             return None
         return norm if norm >= 0 else math.nan
 
     @property
     def skipped(self) -> bool:
-        """Whether the last step was skipped on all ranks because a gradient was not finite. Only a model with parameter
-        groups reports this."""
-        return self._engine.norm == SKIPPED
+        return self._handle.engine.norm == SKIPPED
 
-    def steps(self, until: int) -> Iterator[int]:
-        """Iterate over the remaining steps, for a loop that pushes each of them.
+    @property
+    def identical(self) -> bool:
+        """Whether all ranks sent the same gradient in the last step."""
+        return self._handle.engine.identical
 
-        If no step remains, the `paramserver` logger warns and explains how to start over.
+    @property
+    def can_hold(self) -> bool:
+        """Whether the next step may be begun with `hold=True`."""
+        return self._handle.preparer.piecewise and self._handle.engine.can_hold
 
-        Args:
-            until: The total number of steps, including those of earlier runs.
+    @property
+    def in_flight(self) -> bool:
+        """Whether a step was pushed and is not done. A step stays in flight after its future has timed out."""
+        if self._handover is not None:
+            return True
+        return self.pending is not None and (not self.pending._job.done() or self._handle.engine.in_flight)
 
-        Raises:
-            Forked: The process was forked.
-        """
-        return self._until(until, "step")
+    def check(self) -> None:
+        """Raises Closed, Forked."""
+        self._handle.check()
 
-    def _warn_finished(self, until: int, unit: str) -> None:
-        log.warning("%s", finished(self.name, self.step, until, self._engine.servers, unit))
+    def check_idle(self) -> None:
+        """Raises FailedPrecondition if a step is open or in flight."""
+        if self._handover is not None:
+            raise FailedPrecondition(f"step {self.step} was begun but not finished", "finish() it first")
+        if self.in_flight:
+            raise FailedPrecondition(f"step {self.step} is still in flight", "wait() for it first")
 
-    def _until(self, until: int, unit: str) -> Iterator[int]:
+    def warn_finished(self, until: int, unit: str) -> None:
+        log.warning("%s", finished(self._handle.name, self.step, until, self._handle.engine.servers, unit))
+
+    def until(self, until: int, unit: str) -> Iterator[int]:
         if self.step >= until:
-            self._warn_finished(until, unit)
+            self.warn_finished(until, unit)
         while True:
-            if self._between_steps is not None:
-                self._between_steps()
+            if self.between_steps is not None:
+                self.between_steps()
             if (step := self.step) >= until:
                 return
             yield step
 
     # --- pushing
-
-    def buffer(self) -> Tensors:
-        """Allocate gradient arrays that `push_pull` sends without a copy. Do not change them while a step is in flight.
-
-        Returns:
-            An uninitialized float32 array of each tensor's shape, by name.
-
-        Raises:
-            Closed: The handle is closed.
-        """
-        self._check()
-        return Tensors(self._engine.layout)
 
     def push_pull(
         self,
@@ -143,44 +170,23 @@ class ModelSteps(ModelPull):
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
     ) -> Future[Tensors]:
-        """Push this rank's gradient for the current step, and request the updated weights.
-
-        Args:
-            gradients: A float array of each tensor's shape, by name: NumPy, CuPy or DLPack, with any strides. They are
-                copied, unless they are `Tensors` such as those of `buffer()`, which must not change until the step is
-                done. If None, the sum from `accumulate` is pushed.
-            step: If given, it must equal `self.step`.
-            partial: Allow missing tensors. With parameter groups, a tensor that no rank gives stays unchanged, as in
-                PyTorch. Without groups, a block stays unchanged if no rank gives any of its tensors, and otherwise
-                missing tensors count as zeros.
-            timeout: Seconds until the future raises `DeadlineExceeded`. The default is the client's timeout. After a
-                timeout, `wait()` continues the step.
-            out: As in `pull`. Do not read it until the step is done.
-            hyperparameters: Values for this step only, such as `{"learning_rate": 0.01}`, or a list with one dictionary
-                per parameter group. All ranks must pass the same values.
-            buffers: The new values of changed buffers, by name. The servers keep those of the lowest rank.
-            rows: For each table, a pair of integer keys of any shape and their gradients of shape
-                `keys.shape + (dim,)`. They are copied, and the gradients of a repeated key are added. The distinct rows
-                of all tables may take at most 256 MiB. With `partial`, tables or all tensors may be missing.
-            table_rates: The learning rate of some tables for this step only, by name. All ranks must pass the same
-                values. The other tables' rates change in proportion to the model's rate.
-
-        Returns:
-            A future of the weights after the step. It completes when the update is applied and on the disks of a
-            majority. It may raise `RankTaken`, `StepPassed`, `OutcomeUnknown` or `DeadlineExceeded`.
-
-        Raises:
-            InvalidArgument: A gradient has the wrong name, shape or type. Like the following errors, it is raised
-                before anything is sent.
-            NonFinite: A gradient contains NaN or infinity, and the model's policy rejects it.
-            NormTooLarge: The norm exceeds `reject_norm`.
-            FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
-        """
-
         def prepare(current: int) -> PreparedGradient:
             return self._prepare(gradients, rows, partial, current)
 
         return self._push_pull(prepare, step, timeout, out, hyperparameters, buffers, table_rates)
+
+    def push_pull_without_gradient(
+        self,
+        kind: PushKind,
+        timeout: float | None,
+        out: Mapping[str, Any] | None,
+        hyperparameters: Hyperparameters | None,
+        buffers: Mapping[str, Any] | None,
+        table_rates: Mapping[str, float] | None = None,
+    ) -> Future[Tensors]:
+        """`kind`: SKIP skips the step on all ranks; with EMPTY only the other ranks contribute."""
+        nothing = PreparedGradient(kind, None, self._handle.preparer.trained)
+        return self._push_pull(lambda _: nothing, None, timeout, out, hyperparameters, buffers, table_rates)
 
     def _push_pull(
         self,
@@ -192,150 +198,21 @@ class ModelSteps(ModelPull):
         buffers: Mapping[str, Any] | None,
         table_rates: Mapping[str, float] | None = None,
     ) -> Future[Tensors]:
-        self._check()
-        with self._lock:
+        self._handle.check()
+        with self.lock:
             current = self._ready(step)
             if step is not None and step != current:
                 raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {current}")
             budget = self._step_budget(timeout)
-            target, delivery = self._target(out, None)
-            control, given = self._control(hyperparameters, table_rates), self._preparer.buffers(buffers)
+            target, delivery = self._pulls.target(out, None)
+            control, given = self._control(hyperparameters, table_rates), self._handle.preparer.buffers(buffers)
             taken = prepare(current)
             if isinstance(out, Tensors) and out.flat is taken.gradient:
                 raise InvalidArgument("out is the gradient's own buffer", "pass another one")
-            engine, begin = self._engine, self._submitted(current, taken, target, control, given)
-
-            async def work() -> Tensors:
-                begin()
-                return await self._weights(await engine.wait(budget), budget)
-
+            begin = self._submitted(current, taken, target, control, given)
             self._delivery = delivery
-            self._pending = future = self._future(work(), budget)
+            self.pending = future = self._future(self._weights(budget, begin), budget)
             return future
-
-    def _push_pull_without_gradient(
-        self,
-        kind: PushKind,
-        timeout: float | None,
-        out: Mapping[str, Any] | None,
-        hyperparameters: Hyperparameters | None,
-        buffers: Mapping[str, Any] | None,
-        table_rates: Mapping[str, float] | None = None,
-    ) -> Future[Tensors]:
-        """`kind`: SKIP skips the step on all ranks; with EMPTY only the other ranks contribute."""
-        nothing = PreparedGradient(kind, None, self._preparer.trained)
-        return self._push_pull(lambda _: nothing, None, timeout, out, hyperparameters, buffers, table_rates)
-
-    def begin(
-        self,
-        *,
-        step: int | None = None,
-        out: Mapping[str, Any] | None = None,
-        hyperparameters: Hyperparameters | None = None,
-        table_rates: Mapping[str, float] | None = None,
-    ) -> Handover:
-        """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
-
-        Blocks are sent in the model's tensor order, so declare the last layer first. Each tensor is checked when you
-        put it, because a partly sent step cannot be withdrawn. `clip_norm`, `reject_norm` and `NonFinite.SKIP` need the
-        complete gradient, so with them nothing is sent before `finish`.
-
-        Args:
-            step: As in `push_pull`.
-            out: As in `push_pull`.
-            hyperparameters: As in `push_pull`.
-            table_rates: As in `push_pull`.
-
-        Returns:
-            The open step. No other step can be pushed until it is finished.
-
-        Raises:
-            InvalidArgument: An argument is invalid, or gradients were accumulated.
-            FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
-            ParameterServerError: The handle's previous step failed with this error.
-        """
-        return self._calls.result(self._start_begin(step, out, hyperparameters, table_rates))
-
-    def _start_begin(
-        self,
-        step: int | None,
-        out: Mapping[str, Any] | None,
-        hyperparameters: Hyperparameters | None = None,
-        table_rates: Mapping[str, float] | None = None,
-        *,
-        hold: bool = False,
-    ) -> Future[Handover]:
-        """`hold`: nothing is applied before `finish`, and until then `_withdraw` takes the step back."""
-        self._check()
-        with self._lock:
-            current = self._ready(step)
-            if step is not None and step != current:
-                raise FailedPrecondition(f"step {step} cannot be begun", f"the next step is {current}")
-            if self._preparer.accumulated:
-                raise InvalidArgument(
-                    f"begin() was called while {self._preparer.accumulated} gradients are accumulated",
-                    "push_pull() pushes their sum, discard() drops it",
-                )
-            engine, preparer = self._engine, self._preparer
-            target, delivery = self._target(out, None)
-            if self._given is None:
-                self._given = Tensors(engine.layout)
-            if out is self._given:
-                raise InvalidArgument("out is the gradient's own buffer", "pass another one")
-            streamed = preparer.piecewise
-            opened = Handover(
-                step=current,
-                preparer=preparer,
-                layout=engine.layout,
-                buffer=self._given,
-                streamed=streamed,
-                control=self._control(hyperparameters, table_rates, hold=hold and streamed),
-                check=self._check,
-                send=lambda blocks: self._calls.thread.call_soon(lambda: engine.hand_over(blocks)),
-                finish=self._finish,
-            )
-
-            async def work() -> Handover:
-                if streamed:
-                    opened._begin(engine, target)
-                self._handover, self._target_open = opened, target
-                return opened
-
-            self._delivery = delivery
-            self._pending = future = self._calls.start(work(), None, f"step {current} of {self.name!r}")
-            return future
-
-    def _finish(self, opened: Handover, timeout: float | None) -> Future[Tensors]:
-        budget = self._step_budget(timeout)
-        with self._lock:
-            self._handover, target = None, self._target_open
-            engine = self._engine
-            begin = None
-            if opened.streamed:
-                self._pushed = opened.step + 1
-                rows = opened._rows.payloads(engine.model)
-                self._calls.thread.call_soon(
-                    lambda: opened._end(engine, rows)
-                )  # also if the future is given up at once
-            else:
-                taken = self._preparer.prepare(
-                    opened._arrays(), partial=bool(opened.missing), step=opened.step, rows=opened._rows
-                )
-                begin = self._submitted(opened.step, taken, target, opened._control, opened._buffers)
-
-            async def work() -> Tensors:
-                if begin is not None:
-                    begin()
-                return await self._weights(await engine.wait(budget), budget)
-
-            self._pending = future = self._future(work(), budget)
-            return future
-
-    def _withdraw(self, timeout: float | None) -> None:
-        """Take back a step that was begun with a hold and is not finished."""
-        what = f"withdrawing step {self._engine.step} of {self.name!r}"
-        self._calls.result(self._calls.start(self._engine.withdraw(), timeout, what, self._engine.why))
-        self._handover = None
 
     def push(
         self,
@@ -349,26 +226,18 @@ class ModelSteps(ModelPull):
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
     ) -> Future[Pushed]:
-        """Push this rank's gradient without requesting the weights.
-
-        It takes the same arguments and raises the same errors as `push_pull`. In addition, `step` may be an earlier
-        step. Nothing is sent then, and the result reports a duplicate.
-
-        Returns:
-            A future that completes when every block is applied. `pull()` then returns the new weights.
-        """
-        self._check()
-        with self._lock:
+        self._handle.check()
+        with self.lock:
             current = self._ready(step)
             if step is not None and step < current:
-                done = Pushed(step=step, version=current, duplicates=self._engine.blocks, duplicate=True)
-                return self._calls.start(_value(done), timeout, f"step {step} of {self.name!r}")
+                done = Pushed(step=step, version=current, duplicates=self._handle.engine.blocks, duplicate=True)
+                return self._handle.calls.start(_value(done), timeout, f"step {step} of {self._handle.name!r}")
             if step is not None and step != current:
                 raise FailedPrecondition(f"step {step} cannot be pushed: too far ahead", f"the next step is {current}")
             budget = self._step_budget(timeout)
-            control, given = self._control(hyperparameters, table_rates), self._preparer.buffers(buffers)
+            control, given = self._control(hyperparameters, table_rates), self._handle.preparer.buffers(buffers)
             taken = self._prepare(gradients, rows, partial, current)
-            engine, begin = self._engine, self._submitted(current, taken, None, control, given)
+            engine, begin = self._handle.engine, self._submitted(current, taken, None, control, given)
 
             async def work() -> Pushed:
                 begin()
@@ -381,85 +250,136 @@ class ModelSteps(ModelPull):
                 )
 
             self._delivery = None
-            self._pending = future = self._future(work(), budget)
+            self.pending = future = self._future(work(), budget)
+            return future
+
+    def begin(
+        self,
+        step: int | None,
+        out: Mapping[str, Any] | None,
+        hyperparameters: Hyperparameters | None = None,
+        table_rates: Mapping[str, float] | None = None,
+        *,
+        hold: bool = False,
+    ) -> Future[Handover]:
+        """`hold`: nothing is applied before `finish`, and until then `withdraw` takes the step back."""
+        self._handle.check()
+        with self.lock:
+            current = self._ready(step)
+            if step is not None and step != current:
+                raise FailedPrecondition(f"step {step} cannot be begun", f"the next step is {current}")
+            if self._handle.preparer.accumulated:
+                raise InvalidArgument(
+                    f"begin() was called while {self._handle.preparer.accumulated} gradients are accumulated",
+                    "push_pull() pushes their sum, discard() drops it",
+                )
+            target, delivery = self._pulls.target(out, None)
+            if self._given is None:
+                self._given = Tensors(self.layout)
+            if out is self._given:
+                raise InvalidArgument("out is the gradient's own buffer", "pass another one")
+            control = self._control(hyperparameters, table_rates, hold=hold and self._handle.preparer.piecewise)
+            opened = Handover(self._handle, self, self._given, control, target)
+
+            async def work() -> Handover:
+                if opened.streamed:
+                    opened._begin()
+                self._handover = opened
+                return opened
+
+            self._delivery = delivery
+            self.pending = future = self._handle.calls.start(work(), None, f"step {current} of {self._handle.name!r}")
+            return future
+
+    def _finish(self, opened: Handover, timeout: float | None) -> Future[Tensors]:
+        budget = self._step_budget(timeout)
+        with self.lock:
+            self._handover, begin = None, None
+            if opened.streamed:
+                self.pushed = opened.step + 1
+                rows = opened._rows.payloads(self.description)
+                self._handle.calls.thread.call_soon(
+                    functools.partial(opened._end, rows)
+                )  # also if the future is cancelled at once
+            else:
+                taken = self._handle.preparer.prepare(
+                    opened._arrays(), partial=bool(opened.missing), step=opened.step, rows=opened._rows
+                )
+                begin = self._submitted(opened.step, taken, opened._target, opened._control, opened._buffer_values)
+            self.pending = future = self._future(self._weights(budget, begin), budget)
+            return future
+
+    def withdraw(self, timeout: float | None) -> None:
+        """Take back a step that was begun with a hold and is not finished."""
+        what = f"withdrawing step {self._handle.engine.step} of {self._handle.name!r}"
+        self._handle.calls.result(
+            self._handle.calls.start(self._handle.engine.withdraw(), timeout, what, self._handle.engine.why)
+        )
+        self._handover = None
+
+    def resume(self, timeout: float | None) -> Future[Tensors]:
+        self._handle.check()
+        budget = self._step_budget(timeout)
+        with self.lock:
+            if self._handover is not None:
+                raise FailedPrecondition(f"step {self._handover.step} was begun but not finished", "finish() it first")
+            if self.pending is None:
+                raise FailedPrecondition("no step was pushed", "push_pull() first")
+            self.pending = future = self._future(self._weights(budget), budget)
             return future
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
-        """Add `weight * gradients` to a local sum, for gradient accumulation.
+        self._handle.check()
+        with self.lock:
+            if self.in_flight:
+                raise FailedPrecondition(f"step {self._handle.engine.step} is still in flight", "wait() for it first")
+            self._handle.preparer.accumulate(gradients, weight)
+            return self._handle.preparer.accumulated
 
-        `push_pull()` or `push()` without gradients pushes the sum. It is computed in float32 in the order of the calls,
-        so the same calls give bit-identical results.
+    def result(self, future: Future[T]) -> T:
+        """Wait for a call. Unlike `Future.result`, an interruption ends the call."""
+        return self._handle.calls.result(future)
 
-        Args:
-            gradients: A float array of each tensor's shape, by name. They are not modified.
-            weight: Pass `1 / n` to average `n` micro-batches.
+    # --- resuming after a restart
 
-        Returns:
-            The number of gradients in the sum.
+    def repeat_last_step(self) -> None:
+        """Make the last step the next one again. All blocks have had it, so pushing it only fetches its result."""
+        self._handle.engine.step -= 1
 
-        Raises:
-            InvalidArgument: A gradient has the wrong name, shape or type.
-            FailedPrecondition: A step is in flight.
-        """
-        self._check()
-        with self._lock:
-            if self._in_flight():
-                raise FailedPrecondition(f"step {self._engine.step} is still in flight", "wait() for it first")
-            self._preparer.accumulate(gradients, weight)
-            return self._preparer.accumulated
+    def announce(self, tracked: str) -> None:
+        """Name the tracked objects in every step, so that ranks that track others are rejected."""
+        self._handle.plan = replace(self._handle.plan, tracked=tracked)
 
-    def discard(self) -> None:
-        """Discard the accumulated gradients.
+    def get_record(self, step: int, key: str, rank: int, timeout: float | None) -> tuple[Record | None, list[Record]]:
+        """The newest record of that key and rank up to `step`, and the same of every key and rank without values."""
+        values = self._handle.engine.values
+        return self.result(self._handle.calls.start(values.get(step, key, rank), timeout, f"{key} state", values.why))
 
-        Raises:
-            Closed: The handle is closed.
-        """
-        self._check()
-        self._preparer.discard()
+    def put_record(self, key: str, value: bytes, timeout: float | None) -> Future[None]:
+        """Store a record of this rank for the current step."""
+        engine = self._handle.engine
+        work = engine.values.put(engine.lease, Record(key, engine.rank or 0, self.step, value))
+        return self._handle.calls.start(
+            work, timeout, f"{key} state of step {self.step} of {self._handle.name!r}", engine.values.why
+        )
 
-    def wait(self, timeout: float | None = None) -> Tensors:
-        """Wait for the last pushed step, and continue it if it timed out.
+    def replace_model(self, checkpoint: Checkpoint, timeout: float | None) -> Description:
+        """Load a checkpoint as a new generation of the model. Every rank must then call `reopen`."""
+        return self.result(self._handle.admin._start_replace(checkpoint, timeout))
 
-        Args:
-            timeout: Seconds. The default is the client's timeout.
-
-        Returns:
-            The weights after the step. After `push`, they are pulled.
-
-        Raises:
-            FailedPrecondition: No step was pushed.
-            ParameterServerError: Any error of the future of `push_pull`.
-        """
-        return self.resume(timeout=timeout).result()
-
-    def resume(self, *, timeout: float | None = None) -> Future[Tensors]:
-        """Like `wait`, but return a future with a new timeout of `timeout` seconds.
-
-        Raises:
-            FailedPrecondition: No step was pushed.
-        """
-        self._check()
-        budget = self._step_budget(timeout)
-        engine = self._engine
-
-        async def work() -> Tensors:
-            return await self._weights(await engine.wait(budget), budget)
-
-        with self._lock:
-            if self._handover is not None:
-                raise FailedPrecondition(f"step {self._handover.step} was begun but not finished", "finish() it first")
-            if self._pending is None:
-                raise FailedPrecondition("no step was pushed", "push_pull() first")
-            self._pending = future = self._future(work(), budget)
-            return future
+    def reopen(self, described: Description, timeout: float | None) -> None:
+        """Continue with the same rank in the generation that has replaced this handle's."""
+        self._handle.reopen(described, timeout)
+        self.pending = self._handover = None
+        self.pushed = 0
 
     # --- parts
 
     def _prepare(
         self, gradients: Mapping[str, Any] | None, rows: Rows | None, partial: bool, step: int
     ) -> PreparedGradient:
-        summed = self._preparer.rows(rows, partial=partial, step=step)
-        return self._preparer.prepare(gradients, partial=partial, step=step, rows=summed)
+        summed = self._handle.preparer.rows(rows, partial=partial, step=step)
+        return self._handle.preparer.prepare(gradients, partial=partial, step=step, rows=summed)
 
     def _control(
         self,
@@ -469,7 +389,7 @@ class ModelSteps(ModelPull):
         hold: bool = False,
     ) -> StepControl:
         """Raises InvalidArgument."""
-        engine, plan = self._engine, self._plan
+        engine, plan = self._handle.engine, self._handle.plan
         if table_rates is not None:
             plan = replace(plan, table_rates=checked_rates(engine.model.spec, table_rates))
         return StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
@@ -483,51 +403,217 @@ class ModelSteps(ModelPull):
         buffers: tuple[set[int], Flat | None],
     ) -> Callable[[], object]:
         """The function that begins a step whose gradient is complete. It must be called on the event loop."""
-        engine, empty = self._engine, self._empty(taken.part)
+        engine, empty = self._handle.engine, self._empty(taken.part)
         absent = () if taken.part is None else taken.part.others - buffers[0]
         control.submit(absent, buffers[1], taken.rows.payloads(engine.model))
-        self._pushed = step + 1
+        self.pushed = step + 1
         return lambda: engine.begin(step, taken.kind, taken.gradient, target, empty, control=control)
 
     def _step_budget(self, timeout: float | None) -> Budget:
         return Budget(
-            self._calls.timeout_s if timeout is None else timeout, f"step {self._engine.step} of {self.name!r}"
+            self._handle.calls.timeout_s if timeout is None else timeout,
+            f"step {self._handle.engine.step} of {self._handle.name!r}",
         )
 
     def _ready(self, step: int | None) -> int:
         """The step that may be pushed now. Raises FailedPrecondition if none may."""
-        current = self._engine.step
+        current = self._handle.engine.step
         if step is not None:
             check_version("step", step)
-        if self._handover is not None:
-            raise FailedPrecondition(f"step {current} was begun but not finished", "finish() it first")
-        if self._in_flight():
-            raise FailedPrecondition(f"step {current} is still in flight", "wait() for it first")
-        if isinstance(self._engine, MemberEngine):
-            raise FailedPrecondition(f"model {self.name!r} is trained in rounds, not in steps", "use contribute()")
-        if self._engine.rank is None:
-            raise FailedPrecondition(f"model {self.name!r} was opened without a rank", "open it with rank=...")
+        self.check_idle()
+        if isinstance(self._handle.engine, MemberEngine):
+            raise FailedPrecondition(
+                f"model {self._handle.name!r} is trained in rounds, not in steps", "use contribute()"
+            )
+        if self._handle.engine.rank is None:
+            raise FailedPrecondition(f"model {self._handle.name!r} was opened without a rank", "open it with rank=...")
         return current
 
-    def _in_flight(self) -> bool:
-        """Whether a step was pushed and is not done. It may be in flight although its future ended, for lack of
-        time."""
-        if self._handover is not None:
-            return True
-        return self._pending is not None and (not self._pending._job.done() or self._engine.in_flight)
-
-    async def _weights(self, flight: StepInFlight, budget: Budget) -> Tensors:
+    async def _weights(self, budget: Budget, begin: Callable[[], object] | None = None) -> Tensors:
+        """Begin the step if necessary, wait until it is done, and return the weights after it."""
+        if begin is not None:
+            begin()
+        flight = await self._handle.engine.wait(budget)
         weights: Any = flight.tensors
         if weights is None:
-            weights = Tensors(self._engine.layout)
-            await within(budget, self._engine.pull_after(flight, weights), self._engine.why)
+            weights = Tensors(self._handle.engine.layout)
+            await within(budget, self._handle.engine.pull_after(flight, weights), self._handle.engine.why)
         return weights if self._delivery is None else await self._delivery.of(weights)
 
     def _empty(self, part: Part | None) -> Collection[int]:
-        return () if part is None else frozenset(range(self._engine.layout.blocks)) - part.blocks
+        return () if part is None else frozenset(range(self._handle.engine.layout.blocks)) - part.blocks
 
     def _future(self, work: Coroutine[Any, Any, T], budget: Budget) -> Future[T]:
-        return self._calls.start_step(work, budget, f"step {self._engine.step} of {self.name!r}", self._engine.why)
+        return self._handle.calls.start_step(
+            work, budget, f"step {self._handle.engine.step} of {self._handle.name!r}", self._handle.engine.why
+        )
+
+
+class Handover:
+    """An open step that takes gradients tensor by tensor, as returned by `Model.begin`. It is thread-safe.
+
+    Examples:
+        ```python
+        step = model.begin()
+        for name, gradient in backward_pass():
+            step.put(name, gradient)
+        weights = step.finish().result()
+        ```
+    """
+
+    def __init__(self, handle: Handle, steps: Steps, buffer: Tensors, control: StepControl, target: Target) -> None:
+        preparer, layout = handle.preparer, handle.engine.layout
+        self.step = handle.engine.step
+        """The step that is pushed."""
+        self.buffer = buffer
+        """A float32 array of each tensor's shape, by name. `put(name)` submits what you wrote here."""
+        self.streamed = preparer.piecewise
+        """Whether each block is sent as soon as it is complete; otherwise all are sent when `finish` is called."""
+        self._handle = handle
+        self._steps = steps
+        self._engine = handle.engine
+        self._preparer = preparer
+        self._target = target
+        self._control = control
+        self._buffer_values: tuple[set[int], Flat | None] = set(), None
+        self._rows = NO_ROWS
+        self._pieces = BlockProgress(layout)
+        self._places = {tensor.name: layout.tensor_slice(at) for at, tensor in enumerate(layout.spec.tensors)}
+        self._missing = dict.fromkeys(self._places)
+        self._lock = threading.Lock()
+        self._finished = False
+        for name in preparer.frozen:
+            del self._missing[name]
+        # The blocks of buffers stay open until `finish`, which is given their values.
+        frozen = [self._places[name] for name in preparer.frozen if self._places[name].start < layout.trained_elements]
+        self._ready = {block for place in frozen for block in self._pieces.add(place, zeros=True)}
+        self._empty = set(self._ready)  # so far only blocks in which every tensor is frozen
+        for place in frozen:
+            buffer.flat[place] = 0
+
+    @property
+    def missing(self) -> tuple[str, ...]:
+        """The tensors that have not been put yet, in the model's order."""
+        return tuple(self._missing)
+
+    def put(self, name: str, gradient: Any = None) -> None:
+        """Submit one tensor's final gradient. A block is sent as soon as all its tensors have been put.
+
+        Args:
+            name: The tensor's name.
+            gradient: A float array of the tensor's shape (NumPy, CuPy or DLPack), which is copied. If None,
+                `buffer[name]` is used without a copy.
+
+        Raises:
+            InvalidArgument: The tensor is unknown or frozen, or the array has the wrong shape or type.
+            NonFinite: The model's policy rejects the values. You can put this tensor again.
+            FailedPrecondition: The tensor was already put, or the step is finished.
+        """
+        self._handle.check()
+        with self._lock:
+            self._check(name)
+            if gradient is not None:
+                self._copy(name, gradient)
+            place = self._places[name]
+            if self.streamed:
+                self._preparer.check_tensor(self.buffer.flat, place, self.step)
+            del self._missing[name]
+            whole = self._pieces.add(place)
+            if whole and self.streamed:
+                self._handle.calls.thread.call_soon(functools.partial(self._engine.hand_over, whole))
+
+    def finish(
+        self,
+        *,
+        partial: bool = False,
+        timeout: float | None = None,
+        buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+    ) -> Future[Tensors]:
+        """Finish the step.
+
+        Args:
+            partial: Allow missing tensors, as in `Model.push_pull`.
+            timeout: Seconds, as in `Model.push_pull`.
+            buffers: New values of buffers, as in `Model.push_pull`.
+            rows: The keys and gradients of each table, as in `Model.push_pull`.
+
+        Returns:
+            A future of the weights after the step, like the future of `Model.push_pull`.
+
+        Raises:
+            InvalidArgument: A tensor is missing or an argument is invalid. The step stays open.
+            NonFinite: A check of the complete gradient failed. Nothing was sent, so begin the step again.
+            NormTooLarge: The norm exceeds `reject_norm`. Nothing was sent, so begin the step again.
+            FailedPrecondition: The step is already finished.
+        """
+        self._handle.check()
+        with self._lock:
+            if self._finished:
+                raise FailedPrecondition(f"step {self.step} was finished before", "begin() another one")
+            if self._missing and not partial:
+                named = listed(f"tensor {name!r}: expected a gradient, received nothing" for name in self._missing)
+                raise InvalidArgument(named, "put() it, or finish(partial=True), which counts it as zeros")
+            self._rows = self._preparer.rows(rows, partial=partial, step=self.step)
+            if len(self._missing) == len(self._places) - len(self._preparer.frozen) and not self._rows.batches:
+                raise InvalidArgument("no tensor was put", "expected at least one")
+            if timeout is not None:
+                check_timeout(timeout, f"step {self.step}")
+            self._buffer_values = self._preparer.buffers(buffers)
+            for name in self._missing:
+                self.buffer.flat[self._places[name]] = 0
+            self._empty.update(self._pieces.empty)
+            self._finished = True
+            return self._steps._finish(self, timeout)
+
+    def _arrays(self) -> Mapping[str, Any]:
+        """The tensors that were put, as `push_pull` takes them."""
+        if not self._missing and not self._preparer.frozen:
+            return self.buffer
+        return {
+            name: array
+            for name, array in self.buffer.items()
+            if name not in self._missing and name not in self._preparer.frozen
+        }
+
+    # --- on the client's event loop
+
+    def _begin(self) -> None:
+        self._control.leave_out(self._positions(self._preparer.frozen))
+        self._engine.begin(
+            self.step, PushKind.GRADIENT, self.buffer.flat, self._target, self._empty, self._ready, self._control
+        )
+
+    def _positions(self, names: Collection[str]) -> set[int]:
+        return {at for at, name in enumerate(self._places) if name in names} if names else set()
+
+    def _end(self, rows: Sequence[Payloads] = ()) -> None:
+        given, values = self._buffer_values
+        absent = (self._positions(self._preparer.frozen) | self._positions(self._missing)) - given
+        self._control.submit(absent, values, rows)
+        self._engine.hand_over(self._pieces.open)
+
+    def _check(self, name: str) -> None:
+        if self._finished:
+            raise FailedPrecondition(f"tensor {name!r}: step {self.step} is finished", "begin() another one")
+        if name in self._missing:
+            return
+        if name not in self._places:
+            raise InvalidArgument(f"tensor {name!r}: expected one of the model, received an unknown one")
+        if name in self._preparer.frozen:
+            raise InvalidArgument(f"tensor {name!r}: expected no gradient, because it is frozen")
+        raise FailedPrecondition(
+            f"tensor {name!r} was put before in step {self.step}", "sum the gradients first, and put each tensor once"
+        )
+
+    def _copy(self, name: str, gradient: Any) -> None:
+        array, view = np.asarray(on_host({name: gradient})[name]), self.buffer[name]
+        if array.shape != view.shape:
+            raise InvalidArgument(f"tensor {name!r}: expected shape {view.shape}, received shape {array.shape}")
+        if array.dtype.kind != "f":
+            raise InvalidArgument(f"tensor {name!r}: expected floats, received {array.dtype}")
+        with np.errstate(all="ignore"):  # what float32 cannot hold is infinite, which is judged as such
+            np.copyto(view, array, casting="same_kind")
 
 
 async def _value(value: T) -> T:

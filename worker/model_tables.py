@@ -14,7 +14,7 @@ from paramserver.worker.concurrency.user_threads import apart
 from paramserver.worker.consistency import ANY, Consistency
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.futures import Future
-from paramserver.worker.model_pull import ModelPull
+from paramserver.worker.model_handle import Handle
 from paramserver.worker.pull.puller import Want
 from paramserver.worker.tables.arrays import check_names, keys_of, like
 from paramserver.worker.tables.lookup import Found
@@ -113,9 +113,9 @@ class Tables(Mapping[str, Table]):
         ```
     """
 
-    def __init__(self, model: ModelPull) -> None:
+    def __init__(self, model: Handle) -> None:
         self._model = model
-        self._specs = model._engine.model.spec.tables
+        self._specs = model.engine.model.spec.tables
 
     def __getitem__(self, name: str) -> Table:
         for spec in self._specs:
@@ -144,8 +144,8 @@ class Tables(Mapping[str, Table]):
         raises the same errors as [`Table.lookup`][paramserver.Table.lookup].
         """
         call = _Lookup(self._model, keys, _want(version, min_version, consistency))
-        calls = self._model._calls
-        return call.expanded(calls.result(calls.start(call.read(), timeout, call.what, self._model._engine.why)))
+        calls = self._model.calls
+        return call.expanded(calls.result(calls.start(call.read(), timeout, call.what, self._model.engine.why)))
 
     def lookup_later(
         self,
@@ -175,15 +175,15 @@ class Tables(Mapping[str, Table]):
             found = await call.read()
             return pick(await apart(lambda: call.expanded(found)))
 
-        return self._model._calls.start(work(), timeout, call.what, self._model._engine.why)
+        return self._model.calls.start(work(), timeout, call.what, self._model.engine.why)
 
 
 class _Lookup:
     """One call. The keys are checked and copied on the caller's thread. `want` None: the default version."""
 
-    def __init__(self, model: ModelPull, keys: Mapping[str, Any], want: Want | None) -> None:
-        model._check()
-        self._engine, self._want = model._engine, want
+    def __init__(self, model: Handle, keys: Mapping[str, Any], want: Want | None) -> None:
+        model.check()
+        self._engine, self._want = model.engine, want
         tables = self._engine.model.spec.tables
         check_names("keys", keys, tables)
         if not keys:

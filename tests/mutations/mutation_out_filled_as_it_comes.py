@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker.model_pull import ModelPull
+from paramserver.worker.model_pull import Pulls
 from paramserver.worker.tensors import Tensors
 
 NAME = "out_filled_as_it_comes"
@@ -16,9 +16,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    held = ModelPull._target
+    held = Pulls.target
 
-    def target(self: ModelPull, out: Any, part: Any) -> Any:
+    def target(self: Pulls, out: Any, part: Any) -> Any:
         return (out, None) if isinstance(out, Tensors) else held(self, out, part)
 
-    monkeypatch.setattr(ModelPull, "_target", target)
+    monkeypatch.setattr(Pulls, "target", target)

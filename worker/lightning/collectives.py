@@ -22,7 +22,7 @@ from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.model import Model
 from paramserver.worker.pytorch.connection import Connection, once_free
-from paramserver.worker.torch import RESTART_TIMEOUT_S
+from paramserver.worker.pytorch.settings import RESTART_TIMEOUT_S
 
 log = logging.getLogger("paramserver")
 

@@ -16,7 +16,7 @@ from paramserver.worker import errors
 from paramserver.worker.futures import Future
 from paramserver.worker.group import Group
 from paramserver.worker.local_steps.replica import Replica
-from paramserver.worker.model import Model
+from paramserver.worker.model import Model, components
 from paramserver.worker.tensors import Array, Contributed, Tensors
 
 EXCHANGE_S_MAX = 86_400.0
@@ -70,7 +70,8 @@ class Fragment:
 
         def pull() -> int:
             model = self.model
-            self._received = model.join(timeout=timeout) if model.rank is None else model._pull_newest(timeout)
+            joins = model.rank is None
+            self._received = model.join(timeout=timeout) if joins else components(model).rounds.pull_newest(timeout)
             return self._received.version
 
         self.round = self._group.decide(pull)
@@ -131,7 +132,7 @@ class Fragment:
         them did in release 0.1.0. Returns whether that was necessary."""
 
         def add() -> bool:
-            if self._copies or not self._lacks_members():
+            if self._copies or not components(self.model).rounds.lacks_members():
                 return False
             for _ in range(self._group.size - 1):
                 self._copies.append(copy := open_again(self.model.name))
@@ -163,7 +164,8 @@ class Fragment:
         except (errors.InvalidArgument, errors.FailedPrecondition):
             if self._rejected is None:
                 raise
-            self._received = self.model._pull_newest(None)  # an older server cannot list an excluded member
+            # An older server cannot list an excluded member.
+            self._received = components(self.model).rounds.pull_newest(None)
             return {"round": self._received.version, "counted": False, "excluded": True}
         self._received, self._contribution = done.weights, _sit_out
         self.close_copies()
@@ -187,11 +189,7 @@ class Fragment:
 
     def is_deserted(self) -> bool:
         """Whether too few members are left for the round of the exchange in flight to begin."""
-        return self._group.decide(self._lacks_members)
-
-    def _lacks_members(self) -> bool:
-        found = self.model._admin.describe(self.model.name)
-        return sum(rank.held for rank in found.ranks) < found.spec.min_workers and not self.model._engine.in_flight
+        return self._group.decide(lambda: components(self.model).rounds.lacks_members())
 
     def close_copies(self) -> None:
         while self._copies:
@@ -199,4 +197,4 @@ class Fragment:
 
 
 def _sit_out(model: Model) -> Future[Contributed]:
-    return model._sit_out(EXCHANGE_S_MAX)
+    return components(model).rounds.sit_out(EXCHANGE_S_MAX)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -11,21 +11,22 @@ from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
 from paramserver.worker.pytorch.gradients import CHANGED
 from paramserver.worker.pytorch.process_group import local_part
+from paramserver.worker.pytorch.tracking import Tracker
 
 
 class FinalGradients:
-    def __init__(
-        self, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool, accumulated: Callable[[], None]
-    ) -> None:
-        """`watch`: whether to reject changes. `accumulated` is called for every gradient."""
-        self._parameters, self._watch, self._accumulated = parameters, watch, accumulated
+    def __init__(self, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool) -> None:
+        """`watch`: whether to reject changes."""
+        self._parameters, self._watch = parameters, watch
+        self.tracker: Tracker | None = None
         self._seen: dict[str, tuple[int, Fingerprint]] = {}
         self._backward = -1
         self._hooks: dict[str, Any] = {}
         self.discard()
 
     def _hook(self, _: torch.Tensor) -> None:
-        self._accumulated()
+        if self.tracker is not None:
+            self.tracker.computing()
         backward = torch._C._current_graph_task_id()
         if self._watch and backward not in (-1, self._backward):
             self._backward = backward

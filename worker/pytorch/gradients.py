@@ -1,28 +1,44 @@
-"""Watches the gradients of a step between `backward()` and `step()`, and sends them early when that is safe.
+"""Takes the gradients of a step from `backward()` to the step interface (`model_steps.py`).
 
-Gradients that are sent during the backward pass are held by the servers until `step()` submits them (S15 held-sums).
-If the step turns out to differ from what was sent, the optimizer withdraws it and pushes the gradients as they are
-then. A step is sent early only if the previous one had a single backward pass and no change after it.
+`note` is the hook of every parameter, and sends a gradient at once when that is safe. `send` submits the step with the
+remaining gradients. Gradients that are sent during the backward pass are held by the servers until then (S15
+held-sums). If the step turns out to differ from what was sent, it is withdrawn, and the gradients are pushed as they
+are then. A step is sent early only if the previous one had a single backward pass and no change after it.
 """
 
 from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import torch
 
+from paramserver.wire.frames import PushKind
+from paramserver.wire.listing import listed
+from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
-from paramserver.worker.push.handover import Handover
+from paramserver.worker.futures import Future
+from paramserver.worker.model_steps import Handover, Steps
 from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.settings import Settings
+from paramserver.worker.pytorch.tables import ModuleTables
+from paramserver.worker.pytorch.tracking import Tracker
 from paramserver.worker.tensors import Tensors
 
 CHANGED = (
     "to clip as DistributedDataParallel does, remove the call and pass max_grad_norm=; overlap=False allows any "
     "change, which then applies to this rank's gradient before the mean is taken"
 )
+
+
+class Scaling(NamedTuple):
+    """What a GradScaler reports for a step."""
+
+    scale: torch.Tensor | None
+    """The factor of the gradients; None if the scaler has already unscaled them."""
+    overflow: bool
 
 
 class _Seen(NamedTuple):
@@ -34,21 +50,23 @@ class _Seen(NamedTuple):
 class Gradients:
     def __init__(
         self,
+        steps: Steps,
         parameters: Mapping[str, torch.nn.Parameter],
+        tables: ModuleTables,
+        settings: Settings,
+        out: Tensors,
         *,
         watch: bool,
-        accumulated: Callable[[], None],
-        begin: Callable[[], Handover | None],
-        tables: Mapping[str, torch.nn.Parameter],
     ) -> None:
-        """`watch`: whether to reject changes and send early. `accumulated` is called for every gradient. `begin` opens
-        a held step, or returns None if that is not possible. `tables`: the placeholders of tables, whose gradients are
-        reported through `note` and never sent early."""
-        self._parameters = {**parameters, **tables}
+        """`out` receives the weights after each step. `watch`: whether to reject changes and send early. The gradients
+        of `tables` are reported through `note`, and are never sent early."""
+        self._steps = steps
+        self._weights = parameters
+        self._parameters = {**parameters, **tables.parameters}
         self._tables = tables
+        self._settings = settings
+        self._out = out
         self._watch = watch
-        self._accumulated = accumulated
-        self._begin = begin
         self._lock = threading.Lock()
         self._hooks: dict[str, Any] = {}
         self._seen: dict[str, _Seen] = {}
@@ -64,11 +82,18 @@ class Gradients:
         """The step that is being sent early."""
         self.irregular = False
         """The gradients of this step may differ from what the hooks have seen."""
+        self.replaying = False
+        """The step is computed again after a restart, although the servers have applied it."""
+        self.scale_lost = False
+        """A GradScaler's step failed, so the gradients may or may not be unscaled."""
+        self.tracker: Tracker | None = None
+        self._sent_with: Any = None
+        """The settings with which the step is being sent early."""
         self._register()
 
     def _register(self) -> None:
         for name, parameter in self._parameters.items():
-            if parameter.requires_grad and name not in self._hooks and name not in self._tables:
+            if parameter.requires_grad and name not in self._hooks and name in self._weights:
                 hook = functools.partial(self.note, name)
                 self._hooks[name] = parameter.register_post_accumulate_grad_hook(hook)
 
@@ -77,14 +102,18 @@ class Gradients:
             hook.remove()
         self._hooks.clear()
 
+    # --- during the backward pass
+
     @torch.no_grad()
     def note(self, name: str, parameter: torch.Tensor) -> None:
         """Called by the backward pass, on any thread."""
         with self._lock:
-            self._accumulated()
+            self.scale_lost = False
+            if self.tracker is not None:
+                self.tracker.computing()
             if not self._watch:
                 return
-            self.irregular |= self._seen.pop(name, None) is not None and name not in self._tables
+            self.irregular |= self._seen.pop(name, None) is not None and name in self._weights
             if self.local or parameter.grad is None:
                 return
             gradient = _dense(name, parameter.grad)
@@ -93,14 +122,86 @@ class Gradients:
                     f"tensor {name!r}: received a gradient while the step before is in flight",
                     "step() again completes it; then compute the next gradients",
                 )
-            early = not self.irregular and name not in self._tables
+            early = not self.irregular and name in self._weights
             if self._streams and self.open is None and early:
-                self.open = self._begin()
+                self.open = self._begin_early()
                 self._streams = self.open is not None
             if self.open is not None and early:
-                self.fill(self.open.buffer, [name])
+                self._fill(self.open.buffer, [name])
                 self.open.put(name)
             self._seen[name] = _Seen(gradient, gradient._version, fingerprint(gradient))
+
+    def _begin_early(self) -> Handover | None:
+        steps = self._steps
+        if not steps.can_hold:
+            return None
+        self._sent_with = self._settings.current()
+        return steps.result(steps.begin(None, self._out, *self._hyperparameters(), hold=True))
+
+    def _hyperparameters(self) -> tuple[list[OptimizerSpec] | None, dict[str, float] | None]:
+        """Those of the parameter groups, and the rates of the tables."""
+        return self._settings.for_step(replaying=self.replaying), self._tables.rates(self._settings.param_groups)
+
+    # --- in step()
+
+    def send(self, scaling: Scaling | None, buffers: Mapping[str, Any], timeout: float | None) -> Future[Tensors]:
+        """Submit the step with the gradients that were not sent yet. `buffers`: the values of changed buffers."""
+        self.irregular |= scaling is not None or (self.open is not None and self._sent_with != self._settings.current())
+        if self.irregular:
+            self.withdraw(timeout)
+        names, overflow = self._updated(), scaling is not None and scaling.overflow
+        if scaling is not None and scaling.scale is not None and not overflow:
+            inverse = scaling.scale.double().reciprocal().float()
+            for parameter in self._parameters.values():
+                if parameter.grad is not None:
+                    parameter.grad.mul_(inverse.to(parameter.grad.device))
+        rows = self._tables.rows(self._settings.unused)
+        if (opened := self.open) is not None:
+            late = [name for name in opened.missing if name in names]  # accumulated under no_sync(), or set by hand
+            self._fill(opened.buffer, late)
+            for name in late:
+                opened.put(name)
+            return opened.finish(partial=True, timeout=timeout, buffers=buffers, rows=rows or None)
+        return self._push(names, rows, buffers, timeout, skip=overflow or self.replaying)
+
+    def _push(
+        self, names: set[str], rows: Mapping[str, Any], buffers: Mapping[str, Any], timeout: float | None, *, skip: bool
+    ) -> Future[Tensors]:
+        """Push the whole step at once. A step that is repeated only fetches the result that it had."""
+        steps = self._steps
+        hyperparameters, rates = self._hyperparameters()
+        if skip or not (names or rows):
+            kind = PushKind.SKIP if skip else PushKind.EMPTY
+            return steps.push_pull_without_gradient(kind, timeout, self._out, hyperparameters, buffers, rates)
+        buffer = Tensors(steps.layout) if self._buffer is None else self._buffer
+        self._fill(buffer, list(names))
+        whole = bool(names) and len(names) == len(self._weights)
+        return steps.push_pull(
+            buffer if whole else {name: buffer[name] for name in names},
+            partial=(not whole and self._settings.grouped) or not names or len(rows) < len(self._tables.specs),
+            timeout=timeout,
+            out=self._out,
+            hyperparameters=hyperparameters,
+            buffers=buffers,
+            rows=rows or None,
+            table_rates=rates,
+        )
+
+    def _updated(self) -> set[str]:
+        """The parameters that the step updates. Raises InvalidArgument for one that must have a gradient."""
+        frozen = self._steps.preparer.frozen
+        trained = {name: one for name, one in self._weights.items() if name not in frozen}
+        missing = [name for name, parameter in trained.items() if parameter.grad is None]
+        if missing and self._settings.unused == "error":
+            named = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
+            raise InvalidArgument(named, "was it part of the loss? unused='zeros' counts it as zeros")
+        return trained.keys() - (missing if self._settings.unused == "skip" else ())
+
+    def withdraw(self, timeout: float | None) -> None:
+        """Take back what was sent early. That makes every rank send the step again, so it must stay rare."""
+        if self.open is not None:
+            self._steps.withdraw(timeout)
+            self.open, self.may_stream, self.irregular = None, False, True
 
     def stop_watching(self) -> None:
         """Send gradients only in `step()`, as they are then. Nothing may have been sent early yet."""
@@ -115,7 +216,7 @@ class Gradients:
     def done(self) -> None:
         """The step was applied."""
         self._streams = self.may_stream and not self.irregular
-        self.waiting = self.irregular = False
+        self.waiting = self.irregular = self.replaying = False
         self.open = None
         self._seen.clear()
         self._register()
@@ -146,7 +247,7 @@ class Gradients:
                 CHANGED,
             )
 
-    def fill(self, buffer: Tensors, names: list[str]) -> None:
+    def _fill(self, buffer: Tensors, names: list[str]) -> None:
         """Copy the gradients of these parameters into the buffer; zeros for those that have none."""
         if self._buffer is not buffer:
             self._buffer, self._views = buffer, {name: torch.from_numpy(array) for name, array in buffer.items()}
@@ -156,10 +257,6 @@ class Gradients:
                 self._views[name].zero_()
             else:
                 self._views[name].copy_(_dense(name, gradient))
-
-    def buffer(self, new: Callable[[], Tensors]) -> Tensors:
-        """The buffer that was filled last, or a new one."""
-        return new() if self._buffer is None else self._buffer
 
 
 def _dense(name: str, gradient: torch.Tensor) -> torch.Tensor:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import Any
 
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.group import Group
-from paramserver.worker.model import Model
+from paramserver.worker.model import Model, steps_of
 from paramserver.worker.model_gather import Gathered
+from paramserver.worker.model_steps import Steps
 from paramserver.worker.pytorch.tracking import KEY, Tracker, log
 
 
@@ -42,7 +42,7 @@ class GroupModel:
 
     def steps(self, until: int) -> Iterator[int]:
         if self.step >= until and self._model is not None:
-            self._model._warn_finished(until, "step")
+            steps_of(self._model).warn_finished(until, "step")
         while True:
             self._between_steps()
             if self.step >= until:
@@ -74,6 +74,10 @@ class GroupTracker(Tracker):
     def __init__(self, group: Group, model: GroupModel, *arguments: Any) -> None:
         self._group, self._shared = group, model
         super().__init__(model, *arguments)  # type: ignore[arg-type]
+
+    @property
+    def _steps(self) -> Steps:
+        return steps_of(self._shared.real)
 
     def find(self) -> tuple[int, dict[str, Any]] | None:
         found = self._group.decide(self._newest_plain)
@@ -119,4 +123,4 @@ class GroupTracker(Tracker):
 
     def announce(self) -> None:
         if self._group.leads:
-            self._shared.real._plan = replace(self._shared.real._plan, tracked=self.names)
+            super().announce()

@@ -20,7 +20,7 @@ from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition
-from paramserver.worker.model import Model
+from paramserver.worker.model import Model, steps_of
 from paramserver.worker.pytorch.weights import Weights
 
 LOADED = "loaded"
@@ -40,7 +40,7 @@ def changed_error(names: list[str], step: int) -> FailedPrecondition:
 
 def were_loaded_before(model: Model, weights: Weights, names: list[str], timeout: float | None) -> bool:
     """Whether these parameters have the values that were loaded before the model's first step."""
-    record, _ = model._calls.result(model._calls.start(model._engine.values.get(0, LOADED), timeout, "loaded weights"))
+    record, _ = steps_of(model).get_record(0, LOADED, 0, timeout)
     return record is not None and all(_digest(*one) in record.value for one in weights.values(names).items())
 
 
@@ -54,12 +54,13 @@ def make_initial(client: Client, model: Model, weights: Weights, timeout: float 
     Raises:
         FailedPrecondition: the ranks have loaded different weights.
     """
-    current = model._engine.model
+    steps = steps_of(model)
+    current = steps.description
     described = client.describe(model.name, timeout=timeout)
     held = [one.rank for one in described.ranks if one.held]
     loader = min(held, default=model.rank) if model.spec.mode is Mode.ELASTIC else 0
     if described.model == current.model and model.rank == loader:
-        described = _load(client, model, weights, timeout)
+        described = _load(model, weights, timeout)
     deadline = time.monotonic() + (client.timeout if timeout is None else timeout)
     while described.model == current.model:
         if time.monotonic() > deadline:
@@ -68,7 +69,7 @@ def make_initial(client: Client, model: Model, weights: Weights, timeout: float 
             )
         time.sleep(_POLL_S)
         described = client.describe(model.name, timeout=timeout)
-    model._reopen(described, timeout)
+    steps.reopen(described, timeout)
     with client.model(model.name, timeout=timeout) as reader:  # receives float32, whatever this rank's codec is
         stored = reader.pull(version=0, timeout=timeout)
     for name, own in weights.values(weights.parameters).items():
@@ -80,21 +81,22 @@ def _different(cause: str) -> FailedPrecondition:
     return FailedPrecondition(cause, "load the same weights on every rank, or load them before creating the optimizer")
 
 
-def _load(client: Client, model: Model, weights: Weights, timeout: float | None) -> Description:
-    layout, values = model._engine.layout, weights.values()
+def _load(model: Model, weights: Weights, timeout: float | None) -> Description:
+    steps = steps_of(model)
+    layout, values = steps.layout, weights.values()
     checkpoint = Checkpoint(
         spec=model.spec,
         step=0,
         weights=layout.flatten(values),
         slots=model.spec.optimizer.first_state(layout.elements)[0],
         scalars=initial_scalars(layout),
-        rates=tuple(sorted(dict(model._engine.model.rates).items())),
+        rates=tuple(sorted(dict(steps.description.rates).items())),
     )
     record = Record(LOADED, 0, 0, b"".join(_digest(*one) for one in values.items()))
     try:
-        return client._calls.result(client._start_replace(replace(checkpoint, records=(record,)), timeout))
+        return steps.replace_model(replace(checkpoint, records=(record,)), timeout)
     except FailedPrecondition:
         if model.spec.param_groups:
             raise
         # An older server keeps no records. A restart then reports the change instead of recognizing it.
-        return client._calls.result(client._start_replace(checkpoint, timeout))
+        return steps.replace_model(checkpoint, timeout)

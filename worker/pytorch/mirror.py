@@ -1,6 +1,6 @@
 """A complete copy of a distributed module in the host memory of its group's first process.
 
-That process trains the copy with an ordinary `DistributedOptimizer`. All processes call the methods here in the same
+That process trains the copy as a `SingleProcess`. All processes call the methods here in the same
 order, which move gradients into the copy and weights out of it, one tensor at a time.
 """
 

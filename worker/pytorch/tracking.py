@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
 from typing import Any
 
 import torch
@@ -24,7 +23,8 @@ from paramserver.wire.spec import Mode
 from paramserver.worker import plain_data
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.futures import Future
-from paramserver.worker.model import Model
+from paramserver.worker.model import Model, steps_of
+from paramserver.worker.model_steps import Steps
 from paramserver.worker.pytorch.stateful import Tracked, TrackedLoader, random_state, set_random_state
 from paramserver.worker.pytorch.weights import Weights
 
@@ -73,12 +73,16 @@ class Tracker:
         """The record that was restored, until its step is computed."""
 
     @property
+    def _steps(self) -> Steps:
+        return steps_of(self._model)
+
+    @property
     def names(self) -> str:
         return ", ".join(self._objects) or "the random state"
 
     def announce(self) -> None:
         """Name the tracked objects in every step, so that ranks that track others are rejected."""
-        self._model._plan = replace(self._model._plan, tracked=self.names)
+        self._steps.announce(self.names)
 
     def scalers(self) -> list[Any]:
         return [one.target for one in self._objects.values() if isinstance(one.target, torch.amp.GradScaler)]
@@ -131,8 +135,7 @@ class Tracker:
         return (record.step, state) if step else None
 
     def _get(self, step: int, rank: int) -> tuple[Record | None, list[Record]]:
-        calls, values = self._model._calls, self._model._engine.values
-        return calls.result(calls.start(values.get(step, KEY, rank), self._timeout, "tracked state", values.why))
+        return self._steps.get_record(step, KEY, rank, self._timeout)
 
     def start(self, state: dict[str, Any] | None) -> None:
         """Restore the record that `find` returned, if there is one."""
@@ -285,10 +288,7 @@ class Tracker:
         self._put(self._record)
 
     def _put(self, value: bytes) -> None:
-        model, engine = self._model, self._model._engine
-        work = engine.values.put(engine.lease, Record(KEY, model.rank or 0, model.step, value))
-        what = f"tracked state of step {model.step} of {model.name!r}"
-        self._storing, self._stored = model._calls.start(work, self._timeout, what, engine.values.why), True
+        self._storing, self._stored = self._steps.put_record(KEY, value, self._timeout), True
 
     def store_again(self) -> None:
         """The model was replaced, and the new one lacks this step's record."""
@@ -299,5 +299,5 @@ class Tracker:
         storing, self._storing = self._storing, None
         if storing is not None:
             stored, self._stored = self._stored, False
-            self._model._calls.result(storing)
+            self._steps.result(storing)
             self._stored = stored

@@ -52,6 +52,7 @@ class Weights:
                 f"{len(missing)} parameters of the optimizer are not in the module",
                 "pass a module that contains all of them, such as a torch.nn.ModuleDict",
             )
+        self.placeholders = tables
         placeholders = set(map(id, tables))
         found = {name: one for name, one in found.items() if id(one) not in placeholders}
         trained = [(name, one) for name, one in found.items() if groups is None or id(one) in group_of]

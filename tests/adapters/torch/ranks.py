@@ -75,5 +75,5 @@ def assert_equal(net: torch.nn.Module, expected: torch.nn.Module) -> None:
 
 def servers_step(optimizer: DistributedOptimizer) -> int:
     """The highest version of any block."""
-    with contextlib.closing(optimizer._client.model(optimizer.model.name)) as reader:
+    with contextlib.closing(optimizer._participant.client.model(optimizer.model.name)) as reader:
         return max(reader.pull(consistency=LINEARIZABLE).versions)

@@ -34,9 +34,9 @@ def test_gradients_are_sent_during_the_backward_pass_and_applied_in_step(servers
     with Job(servers).wrap(*form(net)) as optimizer:
         streaming(net, optimizer)
         loss_of(net, 2).backward()
-        assert optimizer._gradients.open.missing == ()
+        assert optimizer._participant.gradients.open.missing == ()
         with pytest.raises(errors.DeadlineExceeded):
-            optimizer._client.model(optimizer.model.name).pull(version=3, timeout=0.3)
+            optimizer._participant.client.model(optimizer.model.name).pull(version=3, timeout=0.3)
         assert servers_step(optimizer) == 2
         optimizer.step()
         assert servers_step(optimizer) == 3
@@ -103,7 +103,7 @@ def test_a_step_that_was_sent_early_is_withdrawn_when_it_turns_out_differently(s
         with job.wrap(*form(net), rank) as optimizer:
             streaming(net, optimizer, rank)
             loss_of(net, 2, rank).backward()
-            assert optimizer._gradients.open is not None
+            assert optimizer._participant.gradients.open is not None
             if finish is other_rate:
                 optimizer.model.gather(None, step=2)
             finish(net, optimizer) if rank == 0 or finish is other_rate else optimizer.step()

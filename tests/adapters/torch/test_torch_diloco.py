@@ -270,7 +270,7 @@ def test_steps_count_from_the_end_of_an_exchange_that_took_long(
         for step in range(H + 2):
             local(net, inner, step)
         other.contribute(zeros).result()
-        diloco.models[0]._pending.result()
+        diloco.models[0]._steps.pending.result()
         for step in range(H):
             local(net, inner, step)
         assert (diloco.round, diloco.global_step) == (1, 2 * H - 1)

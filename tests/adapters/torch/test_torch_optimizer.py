@@ -27,7 +27,7 @@ def test_nothing_is_sent_before_step_to_servers_that_cannot_hold_it() -> None:
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
         usual(net, optimizer, 0)
         loss_of(net, 1).backward()
-        assert optimizer._gradients.open is None
+        assert optimizer._participant.gradients.open is None
         before = values(net)
         assert all(torch.equal(parameter, before[name]) for name, parameter in net.named_parameters())
         optimizer.step()
@@ -246,7 +246,7 @@ def test_a_backward_pass_that_failed_with_a_part_on_its_way_is_withdrawn(servers
             if step == 2:
                 optimizer.zero_grad()
                 fails_half_way(net)
-                assert optimizer._gradients.open is not None
+                assert optimizer._participant.gradients.open is not None
             usual(net, optimizer, step)
             usual(reference, other, step)
     assert same(net, reference)

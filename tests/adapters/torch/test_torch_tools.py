@@ -50,7 +50,7 @@ def test_other_ranks_do_not_tell_it(monkeypatch: pytest.MonkeyPatch) -> None:
             rank = one.model.rank
             monkeypatch.setattr(one.model, "set_learning_rate", lambda *_, rank=rank, **__: told.append(rank))
             one.param_groups[0]["lr"] = 0.25
-            one._hyperparameters_now()
+            one._participant.settings.for_step(replaying=False)
         assert told == [0]
 
 

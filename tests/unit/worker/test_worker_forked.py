@@ -16,7 +16,7 @@ from paramserver.worker import errors
 from paramserver.worker.client import Client
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model
-from paramserver.worker.push.handover import Handover
+from paramserver.worker.model_steps import Handover
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of, gradients, model_of
 

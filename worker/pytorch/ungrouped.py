@@ -1,36 +1,76 @@
-"""The learning rate of a model without parameter groups, which changes through group 0 (S11 rate-by-step)."""
+"""The mode without parameter groups: an optimizer of paramserver, such as `paramserver.sgd`, with named parameters.
+
+Its steps carry no hyperparameters. Only the learning rate can change, through the metadata group (S11 rate-by-step),
+and the parameters that are frozen when the optimizer is created stay frozen.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
+import torch
 
+from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.wire.spec import Mode
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition
-from paramserver.worker.model import Model
+from paramserver.worker.model import Model, steps_of
+from paramserver.worker.pytorch.settings import Settings
+from paramserver.worker.pytorch.weights import Weights
+from paramserver.worker.transport.retry import TIMEOUT_S
 
 
-class Rate:
-    def __init__(self, client: Client, model: Model, timeout: float | None) -> None:
-        self._client = client
-        self._model = model
+class Ungrouped(Settings):
+    UNUSED = ("error", "zeros")
+    DEFAULT_UNUSED = "error"
+    TIMEOUT_S = TIMEOUT_S
+
+    def __init__(
+        self, owner: torch.optim.Optimizer, optimizer: OptimizerSpec, unused: str | None, timeout: float | None
+    ) -> None:
+        super().__init__(owner, optimizer, unused)
         self._timeout = timeout
-        self._told = _rate_at(model._engine.model, model.step)
+
+    def open_model(self, client: Client, open_with: Callable[..., Model], weights: Weights) -> Model:
+        self._client = client
+        self._parameters = [*weights.parameters.values(), *weights.placeholders]
+        self._frozen = {name: one for name, one in weights.parameters.items() if not one.requires_grad}
+        self._model = model = open_with(optimizer=self.optimizer, frozen=list(self._frozen))
         self._fixed = model.spec.optimizer.in_torch()
+        return model
+
+    def parameters(self) -> list[Any]:
+        return self._parameters
 
     def defaults(self) -> dict[str, Any]:
-        """The values of the optimizer's only parameter group."""
+        """The values of the optimizer's only parameter group. The rate in them is the one that the servers have."""
+        self._told = _rate_at(steps_of(self._model).description, self._model.step)
         defaults = {"lr": self._told, **self._fixed}
         if self._model.step:
             # A scheduler that continues (last_epoch=) begins from this. So does a new one, which otherwise uses lr.
             defaults["initial_lr"] = self._model.spec.optimizer.learning_rate
         return defaults
 
-    def tell(self, group: Mapping[str, Any]) -> None:
+    def current(self) -> Any:
+        return self.param_groups[0]["lr"]
+
+    def for_step(self, *, replaying: bool) -> None:
+        if not replaying:
+            self._tell(self.param_groups[0])
+
+    def check(self) -> None:
+        if unfrozen := [name for name, parameter in self._frozen.items() if parameter.requires_grad]:
+            several = f" (and {len(unfrozen) - 1} more)" if len(unfrozen) > 1 else ""
+            raise FailedPrecondition(
+                f"tensor {unfrozen[0]!r}{several}: expected a frozen parameter, as it was when the optimizer was made, "
+                "received one that requires a gradient",
+                "close() this and make another optimizer of this name, which computes the step again",
+            )
+
+    def _tell(self, group: Mapping[str, Any]) -> None:
         """Send the learning rate if it has changed. The lowest rank does this before it pushes the step, so no block is
         past the step, and all of it uses the new rate."""
         self._check_fixed(group)

@@ -1,13 +1,14 @@
-"""`DistributedOptimizer` for a process group: DDP or FSDP2 averages within the group, and the servers across groups.
+"""A rank that is a process group: DDP or FSDP2 averages within the group, and the servers across groups.
 
-The first process holds the group's rank, and trains a `Mirror` of the module with an ordinary `DistributedOptimizer`.
+The first process holds the group's rank, and trains a `Mirror` of the module as a `SingleProcess`. All processes make
+the same calls.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -18,35 +19,46 @@ from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.worker.environment import RANK, RANKS, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.final_gradients import FinalGradients
+from paramserver.worker.pytorch.gradients import Scaling
 from paramserver.worker.pytorch.group_model import GroupModel, GroupTracker
-from paramserver.worker.pytorch.hyperparameters import Hyperparameters, to_torch
+from paramserver.worker.pytorch.hyperparameters import to_torch
 from paramserver.worker.pytorch.mirror import Mirror, module_of, settings_of
 from paramserver.worker.pytorch.module_tensors import ModuleTensors
-from paramserver.worker.pytorch.process_group import ProcessGroup, TorchGroup, group_of, is_sharded
+from paramserver.worker.pytorch.participant import Participant
+from paramserver.worker.pytorch.process_group import (
+    ProcessGroup,
+    TorchGroup,
+    group_of,
+    is_sharded,
+)
+from paramserver.worker.pytorch.settings import Settings
+from paramserver.worker.pytorch.single_process import SingleProcess
 from paramserver.worker.spec import Asynchronous
-from paramserver.worker.torch import DistributedOptimizer
 
 
-class GroupOptimizer(DistributedOptimizer):
-    """What `DistributedOptimizer(...)` returns for a process group. All processes make the same calls."""
+class MultiProcess(Participant):
+    gradients: FinalGradients
 
     def __init__(
         self,
+        owner: torch.optim.Optimizer,
         optimizer: torch.optim.Optimizer | OptimizerSpec,
         named_parameters: Any,
         *,
-        process_group: ProcessGroup | None = None,
-        rank: Any = None,
-        ranks: int | None = None,
-        overlap: bool = True,
-        servers: Any = None,
+        process_group: ProcessGroup | None,
+        rank: Any,
+        ranks: int | None,
+        overlap: bool,
+        servers: Any,
         **options: Any,
     ) -> None:
+        """`owner` is the optimizer that the script calls. `DistributedOptimizer` documents the other arguments."""
+        super().__init__()
         module = named_parameters if isinstance(named_parameters, torch.nn.Module) else _from_pairs(named_parameters)
         tensors = ModuleTensors(module, "training with DDP, FSDP2 or a process group")
         if isinstance(optimizer, OptimizerSpec):
             optimizer = to_torch(optimizer, list(tensors.parameters.values()))
-        self._stock, self._hyperparameters = optimizer, Hyperparameters(optimizer)
+        self.settings = Settings(owner, optimizer, None)
         self._wrappers = [one for one in module.modules() if isinstance(one, DistributedDataParallel)]
         self._group = group = group_of(tensors.parameters, self._wrappers, process_group)
         self._averages = not self._wrappers and not any(map(is_sharded, tensors.parameters.values()))
@@ -57,14 +69,14 @@ class GroupOptimizer(DistributedOptimizer):
         group.agree("DistributedOptimizer", settings, self._timeout)
         rank, ranks = _rank_of(group, rank, ranks)
         self._mirror = Mirror(tensors, group, optimizer.param_groups)
-        self._tracker = None
-        self._started = self._checked = self._in_flight = False
+        self._in_flight = False
         self._inner: Any = None
+        """The `SingleProcess` that trains the mirror, in the first process."""
 
         def open_inner() -> None:
             copy = type(optimizer)(self._mirror.groups_like(optimizer.param_groups))
-            self._inner = DistributedOptimizer(
-                copy, self._mirror.module, servers=servers, rank=rank, ranks=ranks, overlap=False, **options
+            self._inner = SingleProcess(
+                copy, copy, self._mirror.module, servers=servers, rank=rank, ranks=ranks, overlap=False, **options
             )
             undo.callback(self._inner.close)
 
@@ -72,53 +84,38 @@ class GroupOptimizer(DistributedOptimizer):
             group.decide(open_inner)
             self._shared = GroupModel(group, self._inner and self._inner.model, self.begin_step)
             self.model = self._shared  # type: ignore[assignment]
-            torch.optim.Optimizer.__init__(self, optimizer.param_groups, optimizer.defaults)
-            self.param_groups = optimizer.param_groups
             self._mirror.give_weights()
             # A single group has the complete mean, so it may change it. So has each group in asynchronous training.
             watch = overlap and self._shared.ranks > 1 and not isinstance(options.get("mode"), Asynchronous)
-            self._final = FinalGradients(self._mirror.parameters, watch=watch, accumulated=self._accumulated)
-            undo.callback(self._final.close)
+            self.gradients = FinalGradients(self._mirror.parameters, watch=watch)
+            undo.callback(self.gradients.close)
             self._closing = undo.pop_all()
 
-    @torch.no_grad()
-    def step(self, closure: Callable[[], Any] | None = None, *, timeout: float | None = None) -> Any:
-        """As `DistributedOptimizer.step`."""
-        loss, scaled = None, hasattr(self, "found_inf")
+    @property
+    def waiting(self) -> bool:
+        return self._in_flight
+
+    def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        if not self._in_flight:
+            scaling = self._prepare(scaling)
         try:
-            if not self._in_flight:
-                if closure is not None:
-                    with torch.enable_grad():
-                        loss = closure()
-                self._prepare(scaled)
-            try:
-                self._shared.run(lambda: self._inner.step(timeout=timeout))
-            except Exception as error:
-                self._in_flight = not isinstance(error, RuntimeError) and self._group.decide(self._inner_waits)
-                raise
-        except BaseException:
-            for attribute in ("grad_scale", "found_inf"):  # a GradScaler removes these only after a step that returns
-                self.__dict__.pop(attribute, None)
+            self._shared.run(lambda: self._inner.step(scaling, timeout))
+        except Exception as error:
+            self._in_flight = not isinstance(error, RuntimeError) and self._group.decide(lambda: self._inner.waiting)
             raise
         self._mirror.give_weights()
-        self._final.discard()
-        self._in_flight, self._started = False, True
-        self._finish_step(self._shared.skipped)
-        return loss
+        self.gradients.discard()
+        self._in_flight, self.started = False, True
+        return True
 
-    def _inner_waits(self) -> bool:
-        return bool(self._inner._gradients.waiting)
-
-    def _prepare(self, scaled: bool) -> None:
-        """Check the step in every process, and copy it to the mirror."""
-        scale = getattr(self, "grad_scale", None)
+    def _prepare(self, scaling: Scaling | None) -> Scaling | None:
+        """Check the step in every process, and copy it to the mirror. Returns the scaling of the whole group."""
 
         def own() -> list[Any]:
-            assert self._hyperparameters is not None
-            overflow = bool(getattr(self, "found_inf", False))
+            overflow = scaling is not None and scaling.overflow
             if not overflow:
-                self._final.check_unchanged(unscaled=scaled and scale is None)
-            return [overflow, [str(one) for one in self._hyperparameters.read(self.param_groups)]]
+                self.gradients.check_unchanged(unscaled=scaling is not None and scaling.scale is None)
+            return [overflow, [str(one) for one in self.settings.current()]]
 
         found = self._group.collect(own)
         for index, (_, groups) in enumerate(found):
@@ -128,25 +125,17 @@ class GroupOptimizer(DistributedOptimizer):
                     "step the scheduler in every process",
                 )
         self._mirror.take_changes()
-        if self._tracker is not None:
-            self._tracker.before_step()
+        if self.tracker is not None:
+            self.tracker.before_step()
         if self._averages and self._group.size > 1:
             for parameter in self._mirror.parameters.values():
                 self._group.average(parameter.grad)
         self._mirror.take_gradients()
         if (inner := self._inner) is not None:
-            for theirs, ours in zip(inner.param_groups, self.param_groups, strict=True):
+            for theirs, ours in zip(inner.settings.param_groups, self.settings.param_groups, strict=True):
                 theirs.update(settings_of(ours))
-            inner._scale_lost = False
-            for attribute in ("grad_scale", "found_inf"):
-                vars(inner).pop(attribute, None)
-            if scaled:
-                inner.grad_scale, inner.found_inf = scale, any(overflow for overflow, _ in found)
-
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """As in PyTorch."""
-        torch.optim.Optimizer.zero_grad(self, set_to_none)
-        self._final.discard()
+            inner.gradients.scale_lost = False
+        return None if scaling is None else Scaling(scaling.scale, any(overflow for overflow, _ in found))
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -156,38 +145,27 @@ class GroupOptimizer(DistributedOptimizer):
                 stack.enter_context(wrapper.no_sync())
             yield
 
-    def _accumulated(self) -> None:
-        if self._tracker is not None:
-            self._tracker.computing()
-
     # --- resuming
 
     def _new_tracker(self, objects: dict[str, Any]) -> GroupTracker:
-        arguments = self._mirror, self.param_groups, objects, self._timeout, self._check_before_first_step
+        arguments = self._mirror, self.settings.param_groups, objects, self._timeout, self._check_before_first_step
         if self._inner is not None:
-            self._inner._restored = True
+            self._inner.restored = True
         return GroupTracker(self._group, self._shared, *arguments)
 
-    def _rewind(self) -> None:
-        self._shared.run(lambda: self._inner._rewind())
+    def rewind(self) -> None:
+        self._shared.run(lambda: self._inner.rewind())
         self._mirror.give_weights()
 
-    def _check_before_first_step(self) -> None:
-        if not self._started and not self._checked:
-            self._mirror.take_changes()
-            self._shared.run(lambda: self._inner._check_weights(may_restore=True))
-            self._mirror.give_weights()
-            self._checked = True
+    def take_loaded_weights(self) -> None:
+        self._mirror.take_changes()
+        self._shared.run(lambda: self._inner.take_loaded_weights())
+        self._mirror.give_weights()
 
-    def _check_checkpoint_step(self, step: int) -> None:
-        def check() -> None:
-            self._inner._check_checkpoint_step(step)
-            self._inner._restored = True
-
-        self._group.decide(check)
+    def accept_checkpoint(self, step: int) -> None:
+        self._group.decide(lambda: self._inner.accept_checkpoint(step))
 
     def broadcast_parameters(self) -> None:
-        """As `DistributedOptimizer.broadcast_parameters`."""
         self._shared.run(lambda: self._inner.broadcast_parameters())
         self._mirror.give_weights()
 
@@ -199,13 +177,9 @@ class GroupOptimizer(DistributedOptimizer):
         )
 
     def close(self) -> None:
-        """As `DistributedOptimizer.close`."""
-        if self._tracker is not None:
-            self._tracker.close()
+        if self.tracker is not None:
+            self.tracker.close()
         self._closing.close()
-
-
-DistributedOptimizer._group_class = GroupOptimizer
 
 
 def _from_pairs(pairs: Any) -> torch.nn.Module:
