@@ -68,6 +68,20 @@ def test_only_a_lagging_node_reaches_a_quorum(protocol: str, options: Simulation
         assert [node for _, node, _ in run.elections(1000, 3590)] == [5]
 
 
+@pytest.mark.parametrize("diverged", [(2, 3), (2, 4), (3, 4)])
+def test_a_lagging_proposer_finds_the_only_donor_that_can_send_a_snapshot(diverged: tuple[int, ...]) -> None:
+    plan = [
+        fault(FaultKind.CUT, 500, 500, links=links(*((node, 5) for node in (1, 2, 3, 4)))),
+        fault(FaultKind.KILL, 990, 11_000, nodes=(1,)),
+        fault(FaultKind.CUT, 990, 11_000, links=links((2, 3), (2, 4), (3, 4))),
+    ]
+    run = prepare(plan, nodes=5, options=on("paxos", SMALL_SNAPSHOTS), load_ms=12_100, clients=1)
+    run.at(995, lambda: [run.cluster.nodes[node].handles[1].distrust("wrong digest") for node in diverged])
+    run.run((990, 11_990), during=False)
+    (_, node, ballot), *_ = run.elections(1000, 11_990)
+    assert (node, ballot) == (5, 2005)  # its first ballot
+
+
 @pytest.mark.parametrize("seed", [0, 1, 7])
 def test_seeds_pass_on_paxos(seed: int) -> None:
     campaign.run_one(seed, protocol="paxos").raise_if_failed()

@@ -31,8 +31,8 @@ from paramserver.consensus.core.replica.election import Election
 from paramserver.consensus.core.replica.state import ReplicaState
 
 STALL_TIMEOUTS = 10
-"""A recovery without progress for this many election timeouts is abandoned. The proposer then waits equally long, so
-that it does not keep the others from trying."""
+"""A recovery without progress for this many election timeouts is abandoned. If no other donor is left, the proposer
+then waits equally long, so that it does not keep the others from trying."""
 
 
 class Proposer(Election):
@@ -50,6 +50,8 @@ class Proposer(Election):
         self._commit = commit
         self._promises: dict[ReplicaId, Promise] = {}
         self._recovery: Recovery | None = None
+        self._failed_donors: set[ReplicaId] = set()
+        """Acceptors that stalled or restarted as donors in this ballot."""
         self._prepared_ms = 0
         """Time since the last `Prepare` was sent."""
         self._deferred_ms: int | None = None
@@ -112,6 +114,7 @@ class Proposer(Election):
 
     def _solicit(self) -> None:
         self._promises, self._recovery, self._deferred_ms = {}, None, None
+        self._failed_donors = set()
         self._prepare()
 
     def _prepare(self) -> None:
@@ -141,8 +144,12 @@ class Proposer(Election):
         limit_ms = STALL_TIMEOUTS * config.election_timeout_ms
         if recovery.stalled_ms < limit_ms:
             recovery.send_due()
+            return
+        self._state.drop("recovery_stalled")
+        self._failed_donors.add(recovery.promise.sender)
+        if (donor := self._donor()) and donor.sender not in self._failed_donors:
+            self._recover_from(donor)
         else:
-            self._state.drop("recovery_stalled")
             self.become_follower(self._state.term, 0)
             self._deadline_ms += limit_ms
 
@@ -157,6 +164,7 @@ class Proposer(Election):
                 if promise.sending_snapshot:
                     recovery.stalled_ms = 0
             else:
+                self._failed_donors.add(promise.sender)
                 self._recovery = None
         if promise.granted:
             self._promises[promise.sender] = promise
@@ -172,18 +180,27 @@ class Proposer(Election):
     def _quorum_granted(self) -> None:
         if self._recovered():
             self._lead()
-        elif self._recovery is None:
-            self._recovery = Recovery(self._state, self._durability, self._commit, self._best_promise())
-            self._recovery.send_due()
+        elif self._recovery is None and (donor := self._donor()):
+            self._recover_from(donor)
+
+    def _recover_from(self, donor: Promise) -> None:
+        self._recovery = Recovery(self._state, self._durability, self._commit, donor)
+        self._recovery.send_due()
 
     def _recovered(self) -> bool:
-        """Whether a quorum has promised logs that are no better than this one. Then it holds every chosen entry."""
-        own = rank(self._state.log)
-        ahead = {acceptor for acceptor, promise in self._promises.items() if rank(promise) > own}
+        return self._is_sufficient(rank(self._state.log))
+
+    def _is_sufficient(self, log_rank: tuple[int, int]) -> bool:
+        """Whether a quorum has promised logs that are no better than such a log. Then it holds every chosen entry."""
+        ahead = {acceptor for acceptor, promise in self._promises.items() if rank(promise) > log_rank}
         return has_quorum(self._state.membership.configuration, self._votes_received - ahead)
 
-    def _best_promise(self) -> Promise:
-        return max(self._promises.values(), key=rank)
+    def _donor(self) -> Promise | None:
+        """The best sufficient log, preferably of an acceptor that has not failed. A log that is merely better than this
+        one does not qualify, because it may contradict a chosen entry."""
+        own = rank(self._state.log)
+        ahead = (one for one in self._promises.values() if rank(one) > own and self._is_sufficient(rank(one)))
+        return max(ahead, key=lambda one: (one.sender not in self._failed_donors, rank(one)), default=None)
 
     def _lead(self) -> None:
         self._recovery = None

@@ -208,6 +208,35 @@ def test_a_proposer_that_cannot_recover_lets_others_try() -> None:
     assert (donor.role, proposer.core.dropped["recovery_stalled"]) == (Role.LEADER, 1)
 
 
+def stalled_at_the_first_donor(*logs: tuple[int, ...]) -> tuple[Host, list[int]]:
+    """Replica 2 has the best log, and never receives a `Fetch`. Returns the proposer and the donors that it tried."""
+    proposer = replica(1, 1, configuration=FIVE)
+    acceptors = [replica(number, *log, configuration=FIVE) for number, log in enumerate(logs, 2)]
+    messages, donors = prepare(proposer, *acceptors), []
+    while proposer.role is Role.CANDIDATE:
+        messages = relay(messages, proposer, *acceptors) + proposer.tick(10)
+        donors += [fetch.to for fetch in of(Fetch, messages)]
+        messages = [one for one in messages if not (isinstance(one, Fetch) and one.to == 2)]
+    return proposer, list(dict.fromkeys(donors))
+
+
+def test_a_proposer_tries_another_donor_after_one_has_stalled() -> None:
+    proposer, donors = stalled_at_the_first_donor((1, 1, 1), (1, 1, 1))
+    assert (proposer.role, proposer.terms(), donors) == (Role.LEADER, [1, 1, 1, 1001], [2, 3])
+
+
+def test_a_log_that_may_lack_a_chosen_entry_is_no_donor() -> None:
+    proposer, donors = stalled_at_the_first_donor((1, 1, 3), (1, 2))
+    assert (proposer.role, proposer.terms(), donors) == (Role.FOLLOWER, [1], [2])
+
+
+def test_a_proposer_tries_another_donor_after_one_has_restarted() -> None:
+    proposer, first, second = replica(1, 1), replica(2, 1, 1), replica(3, 1, 1)
+    assert only(Fetch, relay(prepare(proposer, first, second), proposer)).to == 2
+    first.start()
+    assert of(Fetch, relay(relay(of(Prepare, proposer.tick(50)), first), proposer))[-1].to == 3
+
+
 def test_promises_are_counted_again_under_a_recovered_configuration() -> None:
     joint = Configuration((1, 4, 5), outgoing=(1, 2, 3))
     log = [entry(1, 1), configuration_entry(1, 2, joint)]
