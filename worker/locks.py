@@ -100,27 +100,43 @@ class _Lock:
                 "another client may hold it; stop the work, acquire the lock again, and consider a longer lease",
             )
 
-    def _begin(self) -> Claim:
+    def _patience(self, blocking: bool, timeout: float | None) -> float | None:
+        """How long `acquire` waits before it returns False. None: the timeout of `Client.lock` applies, and raises."""
+        if not isinstance(blocking, int) or blocking not in (0, 1):
+            raise InvalidArgument(f"lock {self.name!r}: blocking={blocking!r}", "pass seconds as timeout=")
+        if not blocking and timeout not in (None, -1):
+            raise InvalidArgument(f"lock {self.name!r}: a timeout with blocking=False", "pass only one of them")
+        if timeout not in (None, -1, 0, math.inf) or isinstance(timeout, bool):
+            check_timeout(timeout, f"lock {self.name!r}")
+        return 0 if not blocking else math.inf if timeout == -1 else timeout
+
+    def _begin(self, patience_s: float | None) -> Claim:
         self._calls.check()
         if not self._in_use.acquire(blocking=False):
             raise FailedPrecondition(
                 f"this object already holds or waits for lock {self.name!r}",
                 "locks are not reentrant; release it first, and call client.lock() in each thread or task",
             )
-        return Claim(self._client._catalogue, self.name, self._lease_ms, if_free=self._timeout == 0)
+        if patience_s is None:
+            patience_s = 0 if self._timeout == 0 else math.inf
+        return Claim(self._client._catalogue, self.name, self._lease_ms, patience_s=patience_s)
 
-    def _start_wait(self, claim: Claim) -> Future[None]:
+    def _start_wait(self, claim: Claim, patience_s: float | None) -> Future[None]:
         async def work() -> None:
             self._client._remember(claim)
             await claim.granted()
 
-        timeout = min(self._timeout, TIMEOUT_S_MAX) if self._timeout else None
+        # Only a response can tell that the lock is not free, so the servers get the client's timeout in addition.
+        timeout = self._timeout if patience_s is None else patience_s + self._calls.timeout_s
+        timeout = min(timeout, TIMEOUT_S_MAX) if timeout else None
         return self._calls.start(work(), timeout, f"acquiring lock {self.name!r}", claim.why)
 
-    def _timed_out(self, claim: Claim, error: DeadlineExceeded) -> None:
-        """Raise the error, unless the wait is unlimited."""
-        if self._timeout == math.inf:
-            return
+    def _waits_again(self, claim: Claim, patience_s: float | None, error: DeadlineExceeded) -> bool:
+        """True if the wait is unlimited, and False if `acquire` is to return False. Otherwise it raises the error."""
+        if (self._timeout if patience_s is None else patience_s) == math.inf:
+            return True
+        if patience_s is not None and claim.busy:
+            return False
         if error.why and error.why == claim.queued_behind:
             error.hint = "wait longer with a higher timeout; `paramserver locks` lists holders and waiters"
             error.args = (f"{error.cause}; {error.hint}",)
@@ -160,26 +176,39 @@ class Lock(_Lock):
         ```
     """
 
-    def acquire(self) -> None:
+    def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Wait for the lock. Waiters are served in order. A timeout or Ctrl-C gives up the place in the queue.
 
+        The arguments work as those of `threading.Lock.acquire`, and replace the timeout given to `Client.lock`.
+
+        Args:
+            blocking: If False, acquire the lock only if it is free.
+            timeout: Seconds to wait for another holder. With -1, the wait is unlimited.
+
+        Returns:
+            True if the lock was acquired. False if another client holds it, and you passed `blocking=False` or
+            `timeout`.
+
         Raises:
-            DeadlineExceeded: The lock was not free in time. The message names the holder.
-            FailedPrecondition: This object is in use, the access token forbids the name, or a server is too old.
+            DeadlineExceeded: The timeout of `Client.lock` passed, and the message names the holder. Or the servers did
+                not respond.
+            FailedPrecondition: This object is in use, the access token forbids the name, a server is too old, or the
+                lease is too short for the round trip to the servers.
             ResourceExhausted: The cluster has 2,048 holders and waiters.
         """
-        claim = self._begin()
+        claim = self._begin(patience_s := self._patience(blocking, timeout))
         try:
             while True:
                 try:
-                    self._calls.result(self._start_wait(claim))
-                    break
+                    self._calls.result(self._start_wait(claim, patience_s))
+                    self._claim, self._token = claim, claim.token
+                    return True
                 except DeadlineExceeded as error:
-                    self._timed_out(claim, error)
-            self._claim, self._token = claim, claim.token
-        except BaseException:
-            self._give_up(claim)
-            raise
+                    if not self._waits_again(claim, patience_s, error):
+                        return False
+        finally:
+            if self._claim is not claim:
+                self._give_up(claim)
 
     def release(self) -> None:
         """Release the lock, if it was acquired. If the servers are unreachable, its lease expires instead.
@@ -208,23 +237,24 @@ class Lock(_Lock):
 class AsyncLock(_Lock):
     """The asyncio version of [`paramserver.Lock`][]. Enter it with `async with`."""
 
-    async def acquire(self) -> None:
+    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Wait for the lock. Cancellation gives up the place in the queue.
 
-        It raises the same errors as [`paramserver.Lock.acquire`][].
+        It has the same arguments and result as [`paramserver.Lock.acquire`][], and raises the same errors.
         """
-        claim = self._begin()
+        claim = self._begin(patience_s := self._patience(blocking, timeout))
         try:
             while True:
                 try:
-                    await settled(self._start_wait(claim))
-                    break
+                    await settled(self._start_wait(claim, patience_s))
+                    self._claim, self._token = claim, claim.token
+                    return True
                 except DeadlineExceeded as error:
-                    self._timed_out(claim, error)
-            self._claim, self._token = claim, claim.token
-        except BaseException:
-            self._give_up(claim)
-            raise
+                    if not self._waits_again(claim, patience_s, error):
+                        return False
+        finally:
+            if self._claim is not claim:
+                self._give_up(claim)
 
     async def release(self) -> None:
         """Release the lock. The release continues in the background if this call is cancelled.

@@ -149,7 +149,30 @@ def test_waiters_are_served_in_order_and_those_that_give_up_leave_the_queue(clus
         assert lock.token > first
 
 
+def test_acquire_works_as_in_threading(cluster, client):
+    async def awaited_results():
+        async with aio.connect(cluster.endpoints, timeout=100) as awaited:
+            return await awaited.lock("usual").acquire(False), await awaited.lock("unused").acquire()
+
+    holder, other = client.lock("usual"), client.lock("usual", timeout=math.inf)
+    assert holder.acquire() is True
+    assert other.acquire(blocking=False) is other.acquire(timeout=0.05) is other.acquire(timeout=0) is False
+    assert asyncio.run(awaited_results()) == (False, True)
+    await_queue(cluster, client, "usual", 1)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(other.acquire, True, -1)
+        await_queue(cluster, client, "usual", 2)
+        holder.release()
+        assert waiting.result() is True
+    other.release()
+    assert holder.acquire(timeout=1e-6) is True  # shorter than a round trip
+    holder.release()
+
+
 def test_bad_arguments_are_rejected(client):
+    for arguments in ((5.0,), (False, 1), (True, -2), (True, math.nan)):
+        with pytest.raises(errors.InvalidArgument, match="timeout"):
+            client.lock("bad").acquire(*arguments)
     for options in ({"lease": 0}, {"lease": math.nan}, {"lease": "1"}, {"timeout": -1}, {"timeout": False}):
         with pytest.raises(errors.InvalidArgument, match=next(iter(options))):
             client.lock("bad", **options)

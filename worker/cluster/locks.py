@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from typing import Any
 
 from paramserver.v1 import paramserver_pb2 as pb
@@ -28,6 +29,8 @@ log = logging.getLogger("paramserver")
 RENEWALS_PER_LEASE = 4
 TRUSTED = 0.95
 """The part of a lease that a holder relies on. The rest allows for clocks that run at different rates."""
+SLOW_RENEWALS_MAX = 5
+"""After so many renewals in a row that were too slow to hold the lock, a waiter gives up instead of blocking others."""
 POLL_MS = 1000
 RELEASE_S = 30.0
 """How long a claim that was given up keeps trying to tell the servers. After that its lease has to expire."""
@@ -51,15 +54,19 @@ async def list_locks(catalogue: Catalogue) -> pb.ListLocksResponse:
 class Claim:
     """One acquisition of a lock, from joining the queue to the release. `lease_ms` 0 is the servers' default.
 
+    If another client still holds the lock after `patience_s`, the claim ends with `busy` set and `DeadlineExceeded`.
+
     One task does all the work, so a caller that gives up at any moment leaves nothing in the queue. Any thread may read
     the attributes and `remaining_s`.
     """
 
-    def __init__(self, catalogue: Catalogue, name: str, lease_ms: int, *, if_free: bool = False) -> None:
+    def __init__(self, catalogue: Catalogue, name: str, lease_ms: int, *, patience_s: float = math.inf) -> None:
         self._catalogue = catalogue
         self._name = name
         self._asked_ms = lease_ms
-        self._if_free = if_free
+        self._patience_s = patience_s
+        self._give_up_s = math.inf
+        self._slow_renewals = 0
         self._until_s = 0.0
         self._abandoned = False
         self._decided = asyncio.Event()
@@ -68,6 +75,7 @@ class Claim:
         self._limit: asyncio.Timeout | None = None
         self.task: asyncio.Task[None] | None = None
         self.token = 0
+        self.busy = False
         self.lease_s = 0.0
         self.queued_behind = ""
         """Describes the holder, while this claim waits."""
@@ -122,6 +130,7 @@ class Claim:
             self._decided.set()
 
     async def _wait_and_hold(self) -> None:
+        self._give_up_s = asyncio.get_running_loop().time() + self._patience_s
         try:
             # A waiter whose lease expires joins the queue again.
             while not self._abandoned and not self._decided.is_set():
@@ -135,12 +144,27 @@ class Claim:
             self._error = error
 
     async def _join(self) -> None:
-        request = pb.AcquireLockRequest(name=self._name, lease_ms=self._asked_ms, if_free=self._if_free)
+        request = pb.AcquireLockRequest(name=self._name, lease_ms=self._asked_ms, if_free=not self._patience_s)
         response = await _ask(self._catalogue, Method.ACQUIRE_LOCK, request)
         self.token = response.token
         if not self.token:
             self.queued_behind = f"held by {response.holder or 'another client'}"
-            raise DeadlineExceeded(f"lock {self._name!r} is not free", why=self.queued_behind)
+            raise self._not_free()
+
+    def _not_free(self) -> DeadlineExceeded:
+        self.busy = True
+        return DeadlineExceeded(f"lock {self._name!r} is not free", why=self.queued_behind)
+
+    def _too_slow(self) -> None:
+        """A renewal kept this claim from taking the lock, or from keeping its place in the queue."""
+        lease = f"the lease of {self.lease_s:g} s" if self.lease_s else "the lease"
+        self.queued_behind = f"a renewal takes more than half of {lease}"
+        self._slow_renewals += 1
+        if self._slow_renewals >= SLOW_RENEWALS_MAX:
+            raise FailedPrecondition(
+                f"lock {self._name!r} cannot be held: {SLOW_RENEWALS_MAX} renewals each took more than half of {lease}",
+                "choose a lease of at least four round trips to the servers (lease=, or --ttl)",
+            )
 
     async def _keep(self) -> None:
         now_s, wait_ms = asyncio.get_running_loop().time, 0
@@ -148,14 +172,20 @@ class Claim:
             sent_s = now_s()
             response = await self._renew(wait_ms)
             if not response.place:
+                self._too_slow()
                 return
             self.lease_s = response.lease_ms / 1000
-            if response.place == 1 and now_s() - sent_s < self.lease_s / 2:  # otherwise it renews first
-                break
-            self.queued_behind = f"held by {response.holder}; this client is waiter {response.place - 1}"
+            fast = now_s() - sent_s < self.lease_s / 2
             if response.place == 1:
-                self.queued_behind = f"a renewal takes more than half of the lease of {self.lease_s:g} s"
-            wait_ms = min(POLL_MS, response.lease_ms // RENEWALS_PER_LEASE)
+                if fast:
+                    break
+                self._too_slow()  # The lease would end before the next renewal returns, so it renews first.
+                continue
+            self._slow_renewals = 0 if fast else self._slow_renewals
+            self.queued_behind = f"held by {response.holder}; this client is waiter {response.place - 1}"
+            if (left_s := self._give_up_s - now_s()) <= 0:
+                raise self._not_free()
+            wait_ms = math.ceil(min(POLL_MS, response.lease_ms // RENEWALS_PER_LEASE, 1000 * left_s))
         self._until_s = sent_s + TRUSTED * self.lease_s
         self._decided.set()
         self.lost = await self._hold(sent_s)

@@ -9,6 +9,7 @@ all ranks have reached it (L4 live-parties).
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from functools import partial
 
@@ -28,7 +29,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.wire.locks import PARTY_BYTES
 from paramserver.worker.cluster.locks import Claim, Party
-from paramserver.worker.errors import DeadlineExceeded
+from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition
 from paramserver.worker.publish.connection import Connection
 
 NAMES = ("a", "a", "a", "b")
@@ -140,12 +141,13 @@ class _Contender(SimulatedProcess[LocksLoad]):
         while grants < GRANTS_AFTER:
             await self.pause((1, 60))
             name = self.random.choice(NAMES)
-            claim = Claim(to.catalogue, name, self.random.choice(LEASES_MS), if_free=self.random.random() < 0.1)
+            lease_ms, chance = self.random.choice(LEASES_MS), self.random.random()
+            claim = Claim(to.catalogue, name, lease_ms, patience_s=0 if chance < 0.1 else math.inf)
             self._sometimes_stand_still(0.05)
             try:
                 async with asyncio.timeout(self.random.choice(PATIENCE_S)):
                     await claim.granted()
-            except (TimeoutError, DeadlineExceeded):
+            except (TimeoutError, DeadlineExceeded, FailedPrecondition):  # the last: renewals were too slow
                 load.cluster.counts["waits given up"] += 1
             else:
                 if claim.remaining_s():  # this process may have been paused since the response

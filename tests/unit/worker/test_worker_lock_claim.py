@@ -1,0 +1,54 @@
+"""A waiter whose renewals are slow, against a mock of the metadata group."""
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+
+import pytest
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.cluster.locks import Claim
+from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.transport.network import Method
+
+
+class MockCatalogue:
+    """The lock is free, and has a lease of 1 s. Each renewal advances the loop's clock by the next delay."""
+
+    problem, _session = "", SimpleNamespace(secret=b"")
+
+    def __init__(self, delays_s):
+        self.delays_s, self.now_s, self.queue, self.tokens = iter(delays_s), 0.0, [], itertools.count(1)
+        asyncio.get_running_loop().time = lambda: self.now_s
+
+    async def _command(self, method, request):
+        self.queue = [next(self.tokens)]
+        return pb.AcquireLockResponse(token=self.queue[0])
+
+    async def _call(self, method, request):
+        if method is Method.RELEASE_LOCK:
+            return self.queue.clear()
+        self.now_s += (delay_s := next(self.delays_s))
+        return pb.RenewLockResponse(place=1, lease_ms=1000) if delay_s < 1 else pb.RenewLockResponse()
+
+
+@pytest.mark.parametrize("delay_s", [0.6, 1.5], ids=["blocks the queue", "expires"])
+def test_a_waiter_that_could_never_hold_the_lock_leaves_the_queue(delay_s):
+    async def story():
+        claim = Claim(catalogue := MockCatalogue([delay_s] * 100), "slow", 1000)
+        with pytest.raises(FailedPrecondition, match=r"more than half of the lease.*--ttl"):
+            await claim.granted()
+        await claim.task
+        assert catalogue.queue == []
+
+    asyncio.run(story())
+
+
+def test_a_few_slow_renewals_only_delay_the_lock():
+    async def story():
+        claim = Claim(MockCatalogue([1.5, 0.6, 0.6, 0.1]), "slow", 1000)
+        await claim.granted()
+        assert claim.remaining_s() == pytest.approx(0.85)
+        await claim.release()
+
+    asyncio.run(story())
