@@ -1,137 +1,189 @@
 """Runs the command of `paramserver lock`, and stops it before the lock can pass to another client.
 
 The command has its own process group, so that signals reach its children too. It gets the terminal when it asks for it.
-The lock is held until the whole group has exited. A small watchdog process kills the group if this process is killed.
+The lock is held until all its descendants have exited, which the keeper (`lock_keeper.py`) follows. If this process is
+killed, the keeper kills them. A shell kills the command's group too, because `pkill python` would also end the keeper.
 Must not know: flags, servers.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
+import errno
 import math
 import os
+import select
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paramserver.cli import codes
+from paramserver.cli import codes, lock_keeper
 from paramserver.cli.codes import CommandError
+from paramserver.cli.lock_keeper import POLL_S, send
 
 if TYPE_CHECKING:
     from paramserver.worker.locks import Lock
 
-POLL_S = 0.02
 TERMINATE_AT = 0.25
 """The command gets SIGTERM when this part of the lease is left, and SIGKILL at its end."""
 REPORT_AFTER_S = 1.0
 """How long the command's background processes may run before the wait for them is reported."""
-FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP", "SIGWINCH")
+ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
 """Exit codes, as in a shell."""
 LOST_HINT = "check the servers with `paramserver status`, or raise --ttl"
 WATCHDOG = 'read group || exit; read _; kill -s KILL -- "-$group"'
 
 
-def run(lock: Lock, command: Sequence[str]) -> int:
-    """Return the command's exit code, or 128 plus the signal that ended it. Raises `CommandError`."""
-    environment = {**os.environ, "PARAMSERVER_LOCK_NAME": lock.name, "PARAMSERVER_LOCK_TOKEN": str(lock.token)}
+class _Command:
+    """The command and its descendants. `daemons`: whether those in other sessions count."""
+
+    def __init__(self, channel: socket.socket, keeper: subprocess.Popen[bytes], *, daemons: bool) -> None:
+        self._channel = channel
+        self._keeper = keeper
+        self._daemons = daemons
+        self.group = 0
+
+    def report(self, timeout_s: float | None) -> int | None:
+        """The keeper's next number, or None if it has sent none in time."""
+        if not select.select([self._channel], [], [], timeout_s)[0]:
+            return None
+        with self._channel.makefile("rb", buffering=0) as lines:
+            if not (line := lines.readline()):
+                raise self._keeper_lost()
+        return int(line)
+
+    def _keeper_lost(self) -> CommandError:
+        cause = f"the process that supervises the command exited with code {self._keeper.wait()}"
+        return CommandError(cause, "the command's process group was killed; check for other processes that it started")
+
+    def members(self) -> dict[int, int]:
+        return lock_keeper.descendants(self._keeper.pid, daemons=self._daemons)
+
+    def running(self) -> bool:
+        if self._keeper.poll():
+            raise self._keeper_lost()
+        if sys.platform == "linux":
+            return self._keeper.returncode is None and (self._daemons or bool(self.members()))
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.group, 0)
+            return True
+        return False
+
+    def signal_all(self, number: int) -> None:
+        send(-self.group, number)
+        self.signal_other_groups(number)
+
+    def signal_other_groups(self, number: int) -> None:
+        for pid, group in self.members().items():
+            if group != self.group:
+                send(pid, number)
+
+
+@contextlib.contextmanager
+def _started(words: Sequence[str], environment: dict[str, str], *, daemons: bool) -> Iterator[_Command]:
+    """Leaving the block kills whatever is left of the command."""
+    ours, theirs = socket.socketpair()
+    script = [sys.executable, "-I", "-S", lock_keeper.__file__, str(theirs.fileno()), str(daemons), *words]
     with (
-        _signals() as received,
+        theirs,
         subprocess.Popen(["/bin/sh", "-c", WATCHDOG], stdin=subprocess.PIPE, start_new_session=True) as watchdog,
+        subprocess.Popen(script, env=environment, pass_fds=[theirs.fileno()], process_group=0) as keeper,
+        ours,
     ):
         assert watchdog.stdin is not None
-        lock.check()
-        try:
-            child = subprocess.Popen(command, env=environment, process_group=0)
-        except OSError as error:
-            code = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-            raise CommandError(f"cannot run {command[0]}: {error.strerror}", "check the command", code=code) from None
-        os.write(watchdog.stdin.fileno(), b"%d\n" % child.pid)
-        try:
-            child.returncode, stopped = _supervise(lock, child.pid, received)
-        finally:
-            _pass_terminal(child.pid, os.getpgrp())
-        stopped = _outlast_group(lock, child.pid, received) or stopped
+        theirs.close()
+        command = _Command(ours, keeper, daemons=daemons)
+        command.group = command.report(None) or 0
+        if command.group < 0:
+            code = NOT_FOUND if -command.group == errno.ENOENT else NOT_EXECUTABLE
+            raise CommandError(f"cannot run {words[0]}: {os.strerror(-command.group)}", "check the command", code=code)
+        os.write(watchdog.stdin.fileno(), b"%d\n" % command.group)
+        yield command
         watchdog.kill()
+
+
+def run(lock: Lock, words: Sequence[str], *, leave_daemons: bool = False) -> int:
+    """Return the command's exit code, or 128 plus the signal that ended it. Raises `CommandError`."""
+    environment = {**os.environ, "PARAMSERVER_LOCK_NAME": lock.name, "PARAMSERVER_LOCK_TOKEN": str(lock.token)}
+    with _signals() as received:
+        lock.check()
+        with _started(words, environment, daemons=not leave_daemons) as command:
+            try:
+                code, stopped = _supervise(lock, command, received)
+            finally:
+                _pass_terminal(command.group, os.getpgrp())
+            stopped = _outlast_descendants(lock, command, received) or stopped
     if stopped:
         cause = f"the command was stopped, because the lease of lock {lock.name!r} was not renewed in time"
         raise CommandError(f"{cause}; token {lock.token} is stale", LOST_HINT, code=codes.UNREACHABLE)
-    return child.returncode if child.returncode >= 0 else 128 - child.returncode
+    return code if code >= 0 else 128 - code
 
 
-def _supervise(lock: Lock, group: int, received: list[int]) -> tuple[int, bool]:
+def _supervise(lock: Lock, command: _Command, received: list[int]) -> tuple[int, bool]:
     """Wait for the command. Returns its `returncode`, and whether it was stopped because of the lease."""
-    stopping = False
+    stopping, ending = False, 0
     while True:
-        pid, status = os.waitpid(group, os.WNOHANG | os.WUNTRACED)
-        if pid and not os.WIFSTOPPED(status):
+        status = command.report(POLL_S)
+        if status is not None and not os.WIFSTOPPED(status):
             if stopping or not lock.held:
-                _send(group, signal.SIGKILL)  # its children
+                command.signal_all(signal.SIGKILL)
+            elif ending:  # Until now, it was the command's job to pass the signal on.
+                command.signal_other_groups(ending)
             return os.waitstatus_to_exitcode(status), stopping
-        if pid and os.WSTOPSIG(status) != signal.SIGSTOP:
-            _follow_stop(lock, group, os.WSTOPSIG(status))
+        if status is not None and os.WSTOPSIG(status) != signal.SIGSTOP:
+            _follow_stop(lock, command, os.WSTOPSIG(status))
         while received:
-            _send(group, received.pop(0))
-        stopping = _follow_lease(lock, group, stopping=stopping)
-        time.sleep(POLL_S)
+            send(-command.group, number := received.pop(0))
+            ending = number if number in ENDING else ending
+        stopping = _follow_lease(lock, command, stopping=stopping)
 
 
-def _outlast_group(lock: Lock, group: int, received: list[int]) -> bool:
+def _outlast_descendants(lock: Lock, command: _Command, received: list[int]) -> bool:
     """Wait for the processes that the command left behind. Returns whether they were stopped because of the lease."""
-    stopping, report_s = False, time.monotonic() + REPORT_AFTER_S
-    member: int | None = group
-    while member := _running_member(group, member or group):
+    stopping, killing, report_s = False, False, time.monotonic() + REPORT_AFTER_S
+    while command.running():
         if time.monotonic() > report_s:
             report_s = math.inf
-            print(f"waiting for process {member}, which the command started; Ctrl-C kills it", file=sys.stderr)
+            print(
+                f"waiting for process {min(command.members(), default=command.group)}, which the command started; "
+                "Ctrl-C kills it, and --leave-daemons would not wait for a daemon",
+                file=sys.stderr,
+            )
         while received:  # a shell's background processes ignore SIGINT
-            _send(group, signal.SIGKILL if (number := received.pop(0)) == signal.SIGINT else number)
-        stopping = _follow_lease(lock, group, stopping=stopping)
+            killing |= (number := received.pop(0)) == signal.SIGINT
+            command.signal_all(number)
+        if killing:
+            command.signal_all(signal.SIGKILL)
+        stopping = _follow_lease(lock, command, stopping=stopping)
         time.sleep(POLL_S)
-    _send(group, signal.SIGKILL)  # a process that forked and exited during the search may have hidden its child
     return stopping
 
 
-def _running_member(group: int, likely: int) -> int | None:
-    """A process of the group. Zombies do not count, because the first process of a container may never reap them."""
-    try:
-        os.killpg(group, 0)
-    except (ProcessLookupError, PermissionError):
-        return None
-    if sys.platform != "linux":
-        return group
-    for path in itertools.chain([Path(f"/proc/{likely}")], Path("/proc").glob("[0-9]*")):
-        with contextlib.suppress(OSError, ValueError):
-            state, _, own = (path / "stat").read_bytes().rpartition(b")")[2].split()[:3]
-            if int(own) == group and state != b"Z":
-                return int(path.name)
-    return None
-
-
-def _follow_lease(lock: Lock, group: int, *, stopping: bool) -> bool:
-    """Signal the group if the lease runs out. Returns whether the group is being stopped."""
+def _follow_lease(lock: Lock, command: _Command, *, stopping: bool) -> bool:
+    """Signal all processes if the lease runs out. Returns whether they are being stopped."""
     remaining_s = lock.remaining
     if remaining_s <= POLL_S:
-        _send(group, signal.SIGKILL)
+        command.signal_all(signal.SIGKILL)
     elif remaining_s < TERMINATE_AT * lock.lease and not stopping:
-        _send(group, signal.SIGTERM)
+        command.signal_all(signal.SIGTERM)
     else:
         return stopping
     return True
 
 
-def _follow_stop(lock: Lock, group: int, number: int) -> None:
+def _follow_stop(lock: Lock, command: _Command, number: int) -> None:
     """Job control: the command wants the terminal, or was suspended with Ctrl-Z. The shell sees only this process."""
-    if number == signal.SIGTSTP or not _pass_terminal(os.getpgrp(), group):
-        _pass_terminal(group, os.getpgrp())
+    if number == signal.SIGTSTP or not _pass_terminal(os.getpgrp(), command.group):
+        _pass_terminal(command.group, os.getpgrp())
+        command.signal_other_groups(signal.SIGSTOP)  # The lease is not renewed while this process is stopped.
         os.kill(os.getpid(), signal.SIGSTOP)
     if lock.held:
-        _send(group, signal.SIGCONT)
+        command.signal_all(signal.SIGCONT)
 
 
 def _pass_terminal(owner: int, to: int) -> bool:
@@ -147,16 +199,11 @@ def _pass_terminal(owner: int, to: int) -> bool:
         signal.signal(signal.SIGTTOU, earlier)
 
 
-def _send(group: int, number: int) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(group, number)
-
-
 @contextlib.contextmanager
 def _signals() -> Iterator[list[int]]:
-    """Collect the signals to forward. Ignored ones stay ignored, as under `nohup`."""
+    """Collect the signals to forward."""
     received: list[int] = []
-    numbers = [one for one in (signal.Signals[name] for name in FORWARDED) if signal.getsignal(one) != signal.SIG_IGN]
+    numbers = lock_keeper.forwarded_signals()
     earlier = {one: signal.signal(one, lambda number, _: received.append(number)) for one in numbers}
     try:
         yield received

@@ -33,6 +33,7 @@ TIMEOUT = Flag(
     flags.number(0, 86_400),
     metavar="SECONDS",
 )
+LEAVE_DAEMONS = Flag("--leave-daemons", "neither wait for nor stop processes that have called setsid")
 
 
 def _interrupt(number: int, _: object) -> NoReturn:
@@ -51,7 +52,9 @@ def _lock(values: flags.Values) -> int:
         client.timeout = ASK_TIMEOUT_S
         try:
             with client.lock(values["NAME"], lease=values["ttl"], timeout=timeout) as lock:
-                return lock_command.run(lock, values.command) if values.command else _hold(lock)
+                if not values.command:
+                    return _hold(lock)
+                return lock_command.run(lock, values.command, leave_daemons=values["leave_daemons"])
         except LockLost as error:
             raise CommandError(error.cause, lock_command.LOST_HINT, code=codes.UNREACHABLE) from None
         except DeadlineExceeded as error:
@@ -61,7 +64,7 @@ def _lock(values: flags.Values) -> int:
 
 
 def _hold(lock: Lock) -> int:
-    from paramserver.cli.lock_command import POLL_S
+    from paramserver.cli.lock_keeper import POLL_S
 
     try:
         print(lock.token, flush=True)
@@ -136,6 +139,7 @@ LOCK = _RunsCommand(
     """\
 The command gets PARAMSERVER_LOCK_NAME and PARAMSERVER_LOCK_TOKEN in its
 environment, and the signals sent to this process. Its exit code is returned.
+The lock is held until every process that the command started has exited.
 If the lease cannot be renewed, the command gets SIGTERM, then SIGKILL before
 the lease expires, and the exit code is 69. If --timeout passes while another
 client holds the lock, the exit code is 3.
@@ -143,7 +147,7 @@ client holds the lock, the exit code is 3.
 example:
   paramserver lock nightly --servers 127.0.0.1:7101 -- ./export.sh
 """,
-    (NAME, SERVERS, TTL, TIMEOUT),
+    (NAME, SERVERS, TTL, TIMEOUT, LEAVE_DAEMONS),
     "lock",
     _lock,
 )

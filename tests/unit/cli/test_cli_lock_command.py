@@ -58,22 +58,77 @@ class WatchedLock:
         pid = self.shell.read_text().strip() if self.shell.exists() else ""
         return (self._act() or 9.0) if pid and not Path("/proc", pid).exists() else 9.0
 
-    def run(self) -> int:
+    def run(self, wrapper: str = "", **options) -> int:
         """The shell exits at once. Its child waits for the file `go`, and then creates `done`."""
-        script = "(until [ -e $0/go ]; do sleep 0.02; done; : > $0/done) & echo $$ > $0/shell; exit 5"
-        return lock_command.run(self, ["sh", "-c", script, str(self.shell.parent)])
+        work = "echo $$ > $0/child; until [ -e $0/go ]; do sleep 0.02; done; : > $0/done"
+        script = f"{wrapper} sh -c '{work}' $0 & until [ -s $0/child ]; do sleep 0.02; done; echo $$ > $0/shell; exit 5"
+        return lock_command.run(self, ["sh", "-c", script, str(self.shell.parent)], **options)
+
+    def child_runs(self) -> bool:
+        return Path("/proc", self.shell.with_name("child").read_text().strip()).exists()
 
 
-def test_the_lock_is_held_until_the_commands_children_have_exited(tmp_path: Path) -> None:
-    assert WatchedLock(tmp_path, (tmp_path / "go").touch).run() == 5
+in_any_group = pytest.mark.parametrize("wrapper", ["", "timeout 100", "setsid"], ids=["same", "group", "session"])
+
+
+@in_any_group
+def test_the_lock_is_held_until_the_commands_children_have_exited(tmp_path: Path, wrapper: str) -> None:
+    assert WatchedLock(tmp_path, (tmp_path / "go").touch).run(wrapper) == 5
     assert (tmp_path / "done").exists()
 
 
-def test_ctrl_c_and_the_end_of_the_lease_kill_the_remaining_children(tmp_path: Path) -> None:
-    assert WatchedLock(tmp_path, lambda: signal.raise_signal(signal.SIGINT)).run() == 5
-    (tmp_path / "shell").unlink()
+@in_any_group
+def test_ctrl_c_kills_the_remaining_children(tmp_path: Path, wrapper: str) -> None:
+    lock = WatchedLock(tmp_path, lambda: signal.raise_signal(signal.SIGINT))
+    assert (lock.run(wrapper), lock.child_runs()) == (5, False)
+
+
+@in_any_group
+def test_the_end_of_the_lease_kills_the_remaining_children(tmp_path: Path, wrapper: str) -> None:
+    lock = WatchedLock(tmp_path, lambda: 0.001)
     with pytest.raises(CommandError, match="token 7 is stale"):
-        WatchedLock(tmp_path, lambda: 0.001).run()
+        lock.run(wrapper)
+    assert not lock.child_runs()
+
+
+def test_only_daemons_can_be_left_running(tmp_path: Path) -> None:
+    lock = WatchedLock(tmp_path, lambda: None)
+    try:
+        assert (lock.run("setsid", leave_daemons=True), lock.child_runs()) == (5, True)
+    finally:
+        (tmp_path / "go").touch()
+    (other := tmp_path / "other").mkdir()
+    assert WatchedLock(other, (other / "go").touch).run("timeout 100", leave_daemons=True) == 5
+    assert (other / "done").exists()
+
+
+UNDER_A_MOCK_LOCK = """
+import sys, types
+from paramserver.cli import lock_command
+lock = types.SimpleNamespace(name="a", token=7, lease=10, remaining=9, held=True, check=lambda: None)
+sys.exit(lock_command.run(lock, ["sh", "-c", sys.argv[1]]))
+"""
+
+
+@in_any_group
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGKILL, -9)], ids=["term", "kill"])
+def test_no_child_survives_a_signal_to_the_lock_process(wrapper: str, number: int, code: int) -> None:
+    script = f"{wrapper} sh -c 'echo started; exec sleep 100' & wait"
+    with subprocess.Popen([sys.executable, "-c", UNDER_A_MOCK_LOCK, script], stdout=subprocess.PIPE) as locked:
+        assert locked.stdout.readline() == b"started\n"
+        locked.send_signal(number)
+        locked.communicate(timeout=60)  # The pipe ends when the last process has exited.
+    assert locked.returncode == code
+
+
+def test_a_killed_keeper_is_reported(tmp_path: Path) -> None:
+    script = "echo $$ > $0/shell; until [ -e $0/go ]; do sleep 0.02; done; kill -KILL $PPID; sleep 100"
+
+    class Lock(WatchedLock):
+        remaining = property(lambda _: (tmp_path / "go").touch() or 9.0)
+
+    with pytest.raises(CommandError, match="supervises the command exited with code -9"):
+        lock_command.run(Lock(tmp_path, None), ["sh", "-c", script, str(tmp_path)])
 
 
 IN_A_TERMINAL = """

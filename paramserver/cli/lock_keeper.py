@@ -1,0 +1,90 @@
+"""The parent process of the command of `paramserver lock`. It runs as a script, and uses only the standard library.
+
+On Linux it is a subreaper: it adopts the command's orphans, so no descendant can leave its tree. It exits when the last
+descendant has exited. If `paramserver lock` is killed, their socket closes, and the keeper kills all descendants.
+
+It writes one number per line to that socket: the command's process ID or a negative error number, and then each wait
+status of the command. Must not know: locks, leases.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+POLL_S = 0.02
+FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGTSTP", "SIGWINCH")
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+def forwarded_signals() -> list[signal.Signals]:
+    """Ignored signals stay ignored, as under `nohup`."""
+    return [one for one in (signal.Signals[name] for name in FORWARDED) if signal.getsignal(one) != signal.SIG_IGN]
+
+
+def descendants(root: int, *, daemons: bool) -> dict[int, int]:
+    """The process group of each descendant, by process ID. A daemon is a process in another session than the caller."""
+    children: dict[int, list[tuple[int, int, int]]] = {}
+    for name in os.listdir("/proc") if sys.platform == "linux" else ():
+        if name.isdigit():
+            with contextlib.suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as stat:
+                parent, group, session = map(int, stat.read().rpartition(b")")[2].split()[1:4])
+                children.setdefault(parent, []).append((int(name), group, session))
+    found, parents, own_session = {}, [root], os.getsid(0)
+    while parents:
+        for pid, group, session in children.pop(parents.pop(), ()):
+            parents.append(pid)
+            if daemons or session == own_session:
+                found[pid] = group
+    return found
+
+
+def send(target: int, number: int) -> None:
+    """Signal a process, or a process group if `target` is negative."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.kill(target, number)
+
+
+def _kill_when_closed(channel: int, *, daemons: bool) -> None:
+    with contextlib.suppress(OSError):
+        os.read(channel, 1)
+    # A search can miss a process that is just being forked. With `daemons`, only `main` decides that none is left.
+    while (found := descendants(os.getpid(), daemons=daemons)) or daemons:
+        for pid in found:
+            send(pid, signal.SIGKILL)
+        time.sleep(POLL_S)
+    os._exit(0)
+
+
+def main(channel: int, command: list[str], *, daemons: bool) -> None:
+    def report(number: int) -> None:
+        with contextlib.suppress(OSError):
+            os.write(channel, b"%d\n" % number)
+
+    for number in forwarded_signals():  # A service manager signals all processes. The command gets the default action.
+        signal.signal(number, lambda *_: None)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    if sys.platform == "linux" and ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0):
+        sys.exit("this system does not permit PR_SET_CHILD_SUBREAPER")
+    try:
+        child = subprocess.Popen(command, process_group=0)
+    except OSError as error:
+        report(-(error.errno or 1))
+        return
+    report(child.pid)
+    threading.Thread(target=_kill_when_closed, args=(channel,), kwargs={"daemons": daemons}, daemon=True).start()
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            pid, status = os.waitpid(-1, os.WUNTRACED)
+            if pid == child.pid:
+                report(status)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), sys.argv[3:], daemons=sys.argv[2] == "True")
