@@ -19,6 +19,7 @@ import os
 import re
 import secrets
 import stat
+import threading
 import weakref
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
@@ -26,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.wire.file_names import sibling
+from paramserver.wire.spec import composed
 from paramserver.wire.textfiles import TextFileError, decoded
 from paramserver.worker.errors import SessionFileError
 
@@ -37,6 +39,8 @@ CLIENT_BYTES = 16
 SECRET_BYTES = 32
 FOLDERS_MAX = 64
 """Ids of data folders that are kept in a file."""
+RANKS_MAX = 32
+"""A file keeps the ranks of the models that were opened last."""
 _CHOOSE = "choose another place: --session FILE"
 _REMOVE = "remove it; the rank is free again when its lease has ended"
 STARTS_MAX = 1 << 31
@@ -56,6 +60,8 @@ class Session:
     rank: int | None = None
     folders: tuple[str, ...] = ()
     """Ids of the cluster's data folders, as far as they are known. A cluster that was created anew has others."""
+    ranks: tuple[tuple[str, int], ...] = ()
+    """The rank in each model, after the digest of its name, which keeps the file short. The newest comes last."""
 
     @property
     def secret_digest(self) -> bytes:
@@ -80,6 +86,10 @@ def _written(folders: Collection[bytes]) -> tuple[str, ...]:
     return tuple(folder.hex() for folder in sorted(folders)[:FOLDERS_MAX])
 
 
+def _digest(model: str) -> str:
+    return hashlib.sha256(composed(model).encode(errors="replace")).hexdigest()[:12]
+
+
 def default_path(cluster: str, model: str, rank: int) -> Path:
     """Where `paramserver worker` keeps its session: one file a cluster, model and rank, in the user's state folder."""
     state = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
@@ -93,12 +103,13 @@ _open: weakref.WeakSet[SessionFile] = weakref.WeakSet()
 
 
 class SessionFile:
-    """An open, locked session file. `close()` unlocks it."""
+    """An open, locked session file. `close()` unlocks it. Several threads may use it."""
 
     def __init__(self, path: Path, session: Session, lock: int) -> None:
         self.path = path
         self.session = session
         self._lock: int | None = lock
+        self._writing = threading.Lock()
         _open.add(self)
 
     @classmethod
@@ -126,16 +137,28 @@ class SessionFile:
             raise
         return cls(place, session, lock)
 
+    def rank_in(self, model: str) -> int | None:
+        """The rank that was last noted for this model, by this process or an earlier one."""
+        return dict(self.session.ranks).get(_digest(model))
+
     def note(self, model: str, rank: int) -> None:
-        """Write down what the session is used for."""
-        if (self.session.model, self.session.rank) != (model, rank):
-            self.session = replace(self.session, model=model, rank=rank)
-            _write(self.path, self.session)
+        """Store the session's rank in a model. After `close()`, the file may belong to another process."""
+        with self._writing:
+            session = replace(self.session, model=model, rank=rank, ranks=_with_rank(self.session.ranks, model, rank))
+            if self._lock is not None and session != self.session:
+                _write(self.path, session)
+                self.session = session
 
     def close(self) -> None:
-        if self._lock is not None:
-            os.close(self._lock)  # which unlocks it
-            self._lock = None
+        with self._writing:
+            if self._lock is not None:
+                os.close(self._lock)  # which unlocks it
+                self._lock = None
+
+
+def _with_rank(ranks: tuple[tuple[str, int], ...], model: str, rank: int) -> tuple[tuple[str, int], ...]:
+    key = _digest(model)
+    return (*(one for one in ranks if one[0] != key), (key, rank))[-RANKS_MAX:]
 
 
 def checked_place(place: str | os.PathLike[str]) -> Path:
@@ -224,9 +247,12 @@ def _of_cluster(found: dict[str, Any], cluster: str, path: Path) -> Session:
             model=str(found.get("model", "")),
             rank=None if found.get("rank") is None else int(found["rank"]),
             folders=tuple(map(str, found.get("folders", ()))),
+            ranks=tuple((key, int(rank)) for key, rank in dict(found.get("ranks", ())).items()),
         )
     except (KeyError, TypeError, ValueError):
         raise _damaged(path) from None
+    if session.rank is not None:  # Earlier releases store only this one.
+        session = replace(session, ranks=_with_rank(session.ranks, session.model, session.rank))
     lengths = (len(session.client), len(session.secret))
     if lengths != (CLIENT_BYTES, SECRET_BYTES) or not 0 < session.starts < STARTS_MAX:
         raise _damaged(path)
@@ -257,7 +283,7 @@ def _damaged(path: Path) -> SessionFileError:
 
 def _write(path: Path, session: Session) -> None:
     fields = asdict(session) | {"format": FORMAT, "client": session.client.hex(), "secret": session.secret.hex()}
-    data = json.dumps(fields, indent=1).encode() + b"\n"
+    data = json.dumps(fields | {"ranks": dict(session.ranks)}, indent=1).encode() + b"\n"
     temporary = sibling(path, suffix=".new")
     try:
         with contextlib.suppress(FileNotFoundError):

@@ -6,6 +6,7 @@ import json
 import os
 import stat
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,33 @@ def test_a_new_file_is_private_and_a_second_start_keeps_the_identity(tmp_path: P
     assert (second.session.model, second.session.rank) == ("digits", 1)
     assert second.session.first_sequence > session.first_sequence + 1_000_000
     second.close()
+
+
+def test_ranks_that_are_noted_at_once_are_all_stored(tmp_path: Path) -> None:
+    first, models = SessionFile.open(tmp_path / "a.session", CLUSTER), [f"model {number}" for number in range(16)]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(first.note, models, range(16)))
+    first.close()
+    second = SessionFile.open(first.path, CLUSTER)
+    first.note("too late", 0)  # It would set the counter of starts back.
+    second.close()
+    third = SessionFile.open(first.path, CLUSTER)
+    assert [third.rank_in(model) for model in (*models, "too late")] == [*range(16), None]
+    assert third.session.starts == 3
+    third.close()
+
+
+def test_a_file_of_an_earlier_release_has_one_rank_and_a_file_stays_short(tmp_path: Path) -> None:
+    path = tmp_path / "a.session"
+    SessionFile.open(path, CLUSTER).close()
+    earlier = {key: value for key, value in json.loads(path.read_text()).items() if key != "ranks"}
+    path.write_text(json.dumps(earlier | {"model": "actor", "rank": 3}))
+    file = SessionFile.open(path, CLUSTER, [bytes([number]) * 16 for number in range(64)])
+    assert file.rank_in("actor") == 3
+    for number in range(40):
+        file.note(f"{number:0200}", 63)
+    file.close()
+    SessionFile.open(path, CLUSTER).close()
 
 
 def test_a_place_in_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
