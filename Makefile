@@ -154,6 +154,10 @@ chaos-mutants: install ## Real clusters of broken servers: each must be caught b
 test-stub-range: install ## Run the stubs on the oldest and the newest protobuf and grpcio
 	@tools/stub_range.sh $(PYTHON)
 
+.PHONY: test-wheels
+test-wheels: ## Run the wheel of each Python on the others; name them with PYTHONS="python3.11 python3.15"
+	@tools/wheel_range.sh $(PYTHONS)
+
 .PHONY: protos
 protos: install $(PROTOC_STAMP) ## Regenerate the stubs from proto/
 	.venv-protoc/bin/python tools/protos.py write

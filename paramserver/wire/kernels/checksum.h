@@ -43,5 +43,5 @@ TARGET_AVX2 static inline PyObject *crc_result(const Crc *crc, const void *data,
 #else
 INLINE bool has_crc(void) { return false; }
 INLINE void crc_fold(Crc *crc, const void *piece, Py_ssize_t bytes) {}
-INLINE PyObject *crc_result(const Crc *crc, const void *data, Py_ssize_t bytes) { Py_RETURN_NONE; }
+INLINE PyObject *crc_result(const Crc *crc, const void *data, Py_ssize_t bytes) { return Py_NewRef(Py_None); }
 #endif

@@ -57,7 +57,7 @@ static PyObject *convert(PyObject *args, bool encoding) {
     void *out = borrow(&held, target, WRITE, encoding ? 2 : 4, &n);
     if (held.failed) return NULL;
     WITHOUT_GIL(4 * n, encoding ? encode_all(codec, in, out, n) : decode_all((Values){codec, in}, out, n));
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 /* Parses (floats, payload). The number of floats determines the size that the payload must have. */
@@ -71,7 +71,7 @@ static PyObject *convert_int8(PyObject *args, bool encoding) {
     int8_t *payload = borrow(&held, encoded, encoding ? WRITE : READ, 1, &bytes);
     if (held.failed) return NULL;
     WITHOUT_GIL(4 * n, encoding ? encode_groups(values, payload, n) : decode_groups(payload, values, n));
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 static PyObject *encode(PyObject *module, PyObject *args) { return convert(args, true); }

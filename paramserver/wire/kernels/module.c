@@ -41,7 +41,7 @@ static PyObject *select_set(PyObject *module, PyObject *args) {
     int best = best_supported(), set = BASELINE;
     while (set < best && strcmp(limit, NAMES[set])) set++;
     instruction_set = set;
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 static PyObject *selected(PyObject *module, PyObject *unused) { return PyUnicode_FromString(NAMES[instruction_set]); }

@@ -103,7 +103,7 @@ static PyObject *rows_find(PyObject *module, PyObject *args) {
     bool done;
     WITHOUT_GIL(8 * n, done = find(index, hashes, n, rows));
     if (!done) return invalid("the index is corrupt");
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 static PyObject *rows_add(PyObject *module, PyObject *args) {
@@ -118,7 +118,7 @@ static PyObject *rows_add(PyObject *module, PyObject *args) {
     bool done;
     WITHOUT_GIL(n, done = add(index, rows, n));
     if (!done) return invalid("the index is full");
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 /* --- stored rows --- */
@@ -202,7 +202,7 @@ static PyObject *rows_gather(PyObject *module, PyObject *args) {
     if (held.failed) return NULL;
     if (!all_between(rows, n, -1, table.capacity)) return invalid("a row number is out of range");
     WITHOUT_GIL(n * table.dim, gather(table, rows, hashes, n, out));
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 VECTORIZED(uint64_t, insert,
@@ -435,7 +435,7 @@ static PyObject *moved(PyObject *args, bool adding) {
     if (held.failed) return NULL;
     if (!all_between(rows, n, 0, capacity)) return invalid("a row number is out of range");
     WITHOUT_GIL(n * dim, move(adding, dim, rows, n, scattered, dense));
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 /* (dim, source, rows, out): out[i] = source[rows[i]] */
