@@ -139,6 +139,7 @@ class BlockFrame:
     status: BlockStatus
     codec: Codec = Codec.FP32
     crc: int = 0
+    """Of `payload`. In an acknowledgement without weights: of the block's fp32 weights, or 0 from an older server."""
     view: int = 0
     term: int = 0
     age_ms: int = 0

@@ -9,13 +9,30 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
 
+from paramserver.wire.codecs import Codec
 from paramserver.wire.frames import NO_NORM, SKIPPED, BlockFrame
 from paramserver.wire.layout import Flat, Layout
 from paramserver.wire.plan import Plan, encode_plan
 from paramserver.worker.tables.gradient import Payloads
 
 ANY_VIEW = 0
+NO_CHECKSUM = -1
+"""Matches no block, so the block is pulled."""
+
+
+@dataclass(slots=True)
+class Selection:
+    """What one step transfers, by block. By default it sends and receives every block in the handle's codecs."""
+
+    codecs: dict[int, Codec] = field(default_factory=dict)
+    """Codecs for the gradient that replace the handle's."""
+    kept: dict[int, int] = field(default_factory=dict)
+    """Blocks whose weights are not requested, with the CRC32C of the float32 values that the rank has. If the
+    acknowledgement reports another one, the block is pulled."""
+    reported: dict[int, int] = field(default_factory=dict)
+    """The checksums that acknowledgements without weights have reported. Older servers report 0."""
 
 
 class StepControl:
@@ -25,6 +42,7 @@ class StepControl:
         self.plan = b"" if plan is None else encode_plan(plan)
         self._clips = plan is not None and plan.max_grad_norm is not None
         self._hold = hold
+        self.selection = Selection()
         self._submitted = self._applied = False
         self._absent: Collection[int] = ()
         self.buffers: Flat | None = None

@@ -109,7 +109,8 @@ class Engine:
         self._catalogue = catalogue
         self.model = model
         self.codec = codec
-        self.weights_codec = weights_codec
+        self.weights_codec = self.step_codec = weights_codec
+        self._selects = False
         self.layout = Layout(model.spec)
         self.blocks = self.layout.blocks + model.parts
         """The number of blocks that take a step, including the parts of the tables."""
@@ -237,7 +238,7 @@ class Engine:
                 gradient=gradient,
                 weights=None if tensors is None else tensors.flat,
                 codec=self.codec,
-                weights_codec=self.weights_codec,
+                weights_codec=self.step_codec,
                 feedback=self._feedback,
                 empty=empty,
                 ready=ready,
@@ -261,6 +262,14 @@ class Engine:
     def _group_step(self, number: int, **step: Any) -> GroupStep:
         """The share of a step that goes to the shard at position `number`."""
         return RowStep(number, **step) if self.model.parts else GroupStep(**step)
+
+    async def select(self, step_codec: Codec) -> None:
+        """From now on, steps receive only the blocks that their `Selection` requests, in `step_codec`. Pulls keep
+        `weights_codec`. No step may be in flight."""
+        reopens = {step_codec, self.step_codec} != {Codec.FP32}
+        self.step_codec, self._selects = step_codec, True
+        for pusher in self._pushers.values() if reopens else ():
+            pusher.reopen()
 
     def hand_over(self, blocks: Collection[int]) -> None:
         """The gradient of these blocks is final, too: they may be sent. Only for a step that was begun with `ready`."""
@@ -341,8 +350,8 @@ class Engine:
             rank=lease.rank,
             lease_epoch=lease.lease_epoch,
             # Each frame says whether it wants weights back. This lets servers encode them before they are asked for.
-            want_weights=self.weights_codec is not Codec.FP32,
-            weights_codec=self.weights_codec,
+            want_weights=self.step_codec is not Codec.FP32 and not self._selects,
+            weights_codec=self.step_codec,
             resumed_step=self._resumed_step,
         )
 

@@ -79,8 +79,8 @@ class GroupStep:
         self._feedback = feedback
         self._empty = empty
         self._ready = ready
-        self._encoded: dict[int, tuple[memoryview, int]] = {}
-        """By block: bytes and CRC of what was sent and is not acknowledged."""
+        self._encoded: dict[int, tuple[PushCodec, memoryview, int]] = {}
+        """By block: codec, bytes and CRC of what was sent and is not acknowledged."""
         self._unacknowledged = set(range(first, first + count))
         self._missing: set[int] = set()
         self.duplicates = 0
@@ -125,7 +125,7 @@ class GroupStep:
             PushFrame,
             block=block,
             step=self.step,
-            want_weights=self._weights is not None,
+            want_weights=self._weights is not None and block not in control.selection.kept,
             plan=control.plan,
             hold=control.holds,
         )
@@ -142,19 +142,19 @@ class GroupStep:
             return frame(kind=PushKind.EMPTY)
         encoded = self._encoded.get(block)
         if encoded is None:
-            place = layout.block_slice(block)
+            place, codec = layout.block_slice(block), control.selection.codecs.get(block, self._codec)
             if isinstance(self._gradient, Encoded):
                 payload = self._gradient.shorts[place].data.cast("B")
             elif self._feedback is not None:
                 payload = self._feedback.encode(block, self._gradient[place])
             else:
-                payload = encode(self._codec, self._gradient[place])
-            encoded = self._encoded[block] = (payload, crc32c(payload))
-        payload, crc = encoded
+                payload = encode(codec, self._gradient[place])
+            encoded = self._encoded[block] = (codec, payload, crc32c(payload))
+        codec, payload, crc = encoded
         scalars = () if self._scalars is None else self._scalars[block, : len(first_scalars(layout, block))].tolist()
         return frame(
             kind=self.kind,
-            codec=self._codec,
+            codec=codec,
             crc=crc,
             part=self._part,
             scalars=tuple(scalars),
@@ -188,7 +188,10 @@ class GroupStep:
             if len(frame.payload):
                 copy_block(frame, self._layout, self._weights, self._weights_codec)
             else:
-                self._missing.add(frame.block)
+                selection = self._control.selection
+                selection.reported[frame.block] = frame.crc
+                if not frame.crc or selection.kept.get(frame.block) != frame.crc:
+                    self._missing.add(frame.block)
         self._unacknowledged.discard(frame.block)
         self.duplicates += frame.status is BlockStatus.DUPLICATE
         self._encoded.pop(frame.block, None)

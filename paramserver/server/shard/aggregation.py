@@ -584,6 +584,8 @@ class GradientAggregator:
 
         def reply(encoded: EncodedBlock | None) -> None:
             frame = self._frame(block, step, state.version, status, encoded, state.norm, identical)
+            if encoded is None and encodings is not None:
+                frame = replace(frame, crc=state.crc)  # lets a rank see that its copy of the block is still current
             for stream in streams:
                 if stream.state is StreamState.OPEN:
                     self._leader.effects.post(stream.sink.reply, frame)

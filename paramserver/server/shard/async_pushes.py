@@ -225,7 +225,8 @@ class AsyncPushes(GradientAggregator):
         def reply(encoded: EncodedBlock | None) -> None:
             if stream.state is StreamState.OPEN:
                 frame = self._frame(block, waiter.step, now.version, waiter.status, encoded)
-                self._leader.effects.post(stream.sink.reply, replace(frame, clocks=now.clocks))
+                crc = now.crc if encoded is None else encoded.crc
+                self._leader.effects.post(stream.sink.reply, replace(frame, clocks=now.clocks, crc=crc))
 
         def made(encoded: EncodedBlock) -> None:
             reply(encoded)

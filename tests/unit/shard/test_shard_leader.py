@@ -9,6 +9,7 @@ import pytest
 from paramserver.consensus.runtime.interface import ReadIndex, Refused
 from paramserver.server.shard.commands import SetView
 from paramserver.server.shard.options import LeaderOptions
+from paramserver.wire.checksum import crc32c
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushKind
 from paramserver.wire.spec import Reduction
@@ -49,6 +50,7 @@ def test_weights_travel_only_when_wanted() -> None:
     rank.push(0, 1, want_weights=True)
     node.settle()
     assert [len(frame.payload) > 0 for frame in rank.replies.frames] == [False, True]
+    assert rank.replies.frames[0].crc == crc32c(node.weights(0).tobytes())
 
 
 def test_weights_in_a_reply_are_not_copied() -> None:

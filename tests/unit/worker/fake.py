@@ -291,7 +291,7 @@ class FakeCluster:
         codec = self.old_codec or (stream.hello.weights_codec if stream.hello is not None else Codec.FP32)
         without = self.without_weights or not wants
         payload = b"" if without else bytes(encode(codec, model.weights[block].astype("<f4")))
-        crc = crc32c(payload)
+        crc = crc32c(payload if wants else model.weights[block].astype("<f4").tobytes())
         if self.corrupt_replies:
             self.corrupt_replies -= 1
             crc ^= 1
