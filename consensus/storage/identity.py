@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import field
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec
@@ -70,6 +70,7 @@ class NodeIdentity:
         activated: bool,
         joined: bool = False,
         lives: dict[NodeId, tuple[int, bytes]] | None = None,
+        features: Mapping[NodeId, frozenset[str]] | None = None,
         listed: Listed | None = None,
         protocol: str = RAFT,
     ) -> None:
@@ -83,6 +84,7 @@ class NodeIdentity:
         self._activated = activated
         self._joined = joined
         self._lives = dict(lives or {})
+        self._features = dict(features or {})
         self._listed = listed or Listed()
         self.changing = threading.Lock()
 
@@ -108,6 +110,11 @@ class NodeIdentity:
         """The latest start of each peer that this node has met: its incarnation, and a value that tells two
         starts with the same incarnation apart."""
         return dict(self._lives)
+
+    @property
+    def features(self) -> dict[NodeId, frozenset[str]]:
+        """The features that each peer supported when this node last met it."""
+        return dict(self._features)
 
     @property
     def activated(self) -> bool:
@@ -154,12 +161,14 @@ class NodeIdentity:
         if self._peers.get(node) != uuid:
             self._peers[node] = uuid
             self._lives.pop(node, None)
+            self._features.pop(node, None)
             self._save()
 
     @_alone
     def forget_peer(self, node: NodeId) -> None:
         """The node has left the cluster."""
         known, _ = self._peers.pop(node, None), self._lives.pop(node, None)
+        self._features.pop(node, None)
         if known is not None:
             self._save()
 
@@ -169,6 +178,13 @@ class NodeIdentity:
         copy."""
         if self._peers.get(node) == uuid and self._lives.get(node, (0, b""))[0] < incarnation:
             self._lives[node] = (incarnation, life)
+            self._save()
+
+    @_alone
+    def remember_features(self, node: NodeId, uuid: bytes, features: Collection[str]) -> None:
+        """Store the features of a peer, unless its data directory has been replaced."""
+        if self._peers.get(node) == uuid and self._features.get(node) != frozenset(features):
+            self._features[node] = frozenset(features)
             self._save()
 
     @_alone
@@ -213,6 +229,7 @@ class NodeIdentity:
             "activated": self._activated,
             "joined": self._joined,
             "lives": {str(node): [number, life.hex()] for node, (number, life) in sorted(self._lives.items())},
+            "features": {str(node): sorted(names) for node, names in sorted(self._features.items())},
             "terms": self._listed.terms,
             "addresses": {str(node): address for node, address in sorted(self._listed.addresses.items())},
         }
@@ -297,6 +314,7 @@ def _loaded(
         lives={
             int(peer): (int(number), bytes.fromhex(life)) for peer, (number, life) in content.get("lives", {}).items()
         },
+        features={int(peer): frozenset(names) for peer, names in content.get("features", {}).items()},
         listed=Listed(
             content.get("terms", ""), {int(one): address for one, address in content.get("addresses", {}).items()}
         ),

@@ -131,6 +131,19 @@ def test_lives_only_go_up_and_belong_to_a_folder() -> None:
     assert load(disk).lives == {}
 
 
+def test_features_are_durable_and_belong_to_a_data_directory() -> None:
+    disk = MemoryFileSystem()
+    identity = load(disk)
+    identity.remember_peer(2, b"2" * 16)
+    identity.remember_features(2, b"2" * 16, {"cut", "tables"})
+    disk.crash(random.Random(1))
+    again = load(disk)
+    assert again.features == {2: {"cut", "tables"}}
+    again.replace_peer(2, b"X" * 16)
+    again.remember_features(2, b"2" * 16, {"cut"})
+    assert load(disk).features == {}
+
+
 @pytest.mark.parametrize("fault", ["stop", "fail"])
 def test_a_crash_at_every_call_keeps_what_was_told(fault: str) -> None:
     for call in range(1, 1000):

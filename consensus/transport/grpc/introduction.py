@@ -60,6 +60,9 @@ class Folder(Protocol):
     def lives(self) -> dict[NodeId, tuple[int, bytes]]: ...
 
     @property
+    def features(self) -> dict[NodeId, frozenset[str]]: ...
+
+    @property
     def activated(self) -> bool: ...
 
     def remember_peer(self, node: NodeId, uuid: bytes) -> None:
@@ -72,6 +75,9 @@ class Folder(Protocol):
         """Durably; touches the disk."""
 
     def meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> None:
+        """Durably; touches the disk."""
+
+    def remember_features(self, node: NodeId, uuid: bytes, features: Collection[str]) -> None:
         """Durably; touches the disk."""
 
     def activate(self) -> None:
@@ -103,8 +109,8 @@ class Introductions:
         self._storing: set[asyncio.Task[None]] = set()
         self._members = dict(members)
         self._known_answers = dict(known_answers)
-        self._known_to: dict[NodeId, frozenset[str]] = {}
-        """The names of the known answers that each peer sent, if this node has them, too."""
+        self._known_to: dict[NodeId, frozenset[str]] = folder.features
+        """The names of the known answers that each peer last sent, if this node has them too. They are stored."""
         self.in_use: Callable[[], Collection[str]] = tuple
         """Names of known answers that a node must have to apply what is in the logs."""
         self._durability = durability
@@ -137,9 +143,12 @@ class Introductions:
         return sorted(set(self._members) - {self._folder.node} - self.confirmed)
 
     def lacking(self, name: str) -> list[NodeId]:
-        """Members that have sent no known answer of that name: either their build does not have it, or they have not
-        introduced themselves since this process started."""
+        """The members that may lack this feature: they did not report it when they were last met, or were never met.
+
+        A member that was never met does not count if the feature is in use, because it cannot join without it."""
         others = set(self._members) - {self._folder.node}
+        if not others.issubset(self._known_to) and name in self.in_use():
+            others.intersection_update(self._known_to)
         return sorted(node for node in others if name not in self._known_to.get(node, ()))
 
     @property
@@ -208,17 +217,28 @@ class Introductions:
         if met is not None and incarnation <= met[0]:
             return self.outdated_folder(node, met=met[0], shown=incarnation)
         self._lives[node] = (incarnation, life)
-        task = asyncio.create_task(self._store_start(node, uuid, incarnation, life), name=f"life of node {node}")
-        self._storing.add(task)
-        task.add_done_callback(self._storing.discard)
+        what = f"that node {node} was met in incarnation {incarnation}"
+        self._store_later(what, lambda: self._folder.meet(node, uuid, incarnation, life))
         return ""
 
-    async def _store_start(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> None:
-        async with self._saving:
-            try:
-                await asyncio.to_thread(self._folder.meet, node, uuid, incarnation, life)
-            except Exception as error:
-                _log.error("cannot write down that node %d was met in incarnation %d: %s", node, incarnation, error)
+    def _note_features(self, node: NodeId, uuid: bytes, answers: Mapping[str, bytes]) -> None:
+        features = frozenset(self._known_answers).intersection(answers)
+        if self._known_to.get(node) != features:
+            self._known_to[node] = features
+            what = f"the features of node {node}"
+            self._store_later(what, lambda: self._folder.remember_features(node, uuid, features))
+
+    def _store_later(self, what: str, write: Callable[[], None]) -> None:
+        async def store() -> None:
+            async with self._saving:
+                try:
+                    await asyncio.to_thread(write)
+                except Exception as error:
+                    _log.error("cannot write down %s: %s", what, error)
+
+        task = asyncio.create_task(store(), name=f"storing {what}")
+        self._storing.add(task)
+        task.add_done_callback(self._storing.discard)
 
     # --- members that come and go ------------------------------------------------------------------------------------
 
@@ -256,7 +276,7 @@ class Introductions:
         if not refusal:
             refusal = outdated = self._meet(request.node, request.node_uuid, request.incarnation, request.life)
         if not refusal:
-            self._known_to[request.node] = frozenset(self._known_answers).intersection(request.known_answers)
+            self._note_features(request.node, request.node_uuid, request.known_answers)
             self._compare_durability(request.node, request.durability)
             self._note_address(request.node, request.address)
         return pb.IntroduceResponse(
@@ -400,6 +420,7 @@ class Introductions:
         else:
             self.refusals.pop(node, None)
             self.peer_ports[node] = response.peer_port
+            self._note_features(node, response.node_uuid, response.known_answers)
             self._compare_durability(node, response.durability)
             self._note_address(node, response.address)
             self.confirmed.add(node)

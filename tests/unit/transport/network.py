@@ -32,6 +32,7 @@ class Folder:
         self.peers: dict[NodeId, bytes] = {}
         self.activated = activated
         self.lives: dict[NodeId, tuple[int, bytes]] = {}
+        self.features: dict[NodeId, frozenset[str]] = {}
 
     def remember_peer(self, node: NodeId, uuid: bytes) -> None:
         self.peers[node] = uuid
@@ -47,6 +48,9 @@ class Folder:
 
     def meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> None:
         self.lives[node] = (incarnation, life)
+
+    def remember_features(self, node: NodeId, uuid: bytes, features) -> None:
+        self.features = {**self.features, node: frozenset(features)}
 
     def activate(self) -> None:
         self.activated = True

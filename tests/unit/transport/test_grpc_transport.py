@@ -15,7 +15,7 @@ from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind
 from paramserver.consensus.storage.errors import StorageFailed
 from paramserver.consensus.transport.codec import encode
 from paramserver.consensus.transport.errors import FolderOutdated, IntroductionRefused
-from paramserver.consensus.transport.grpc.introduction import PROTOCOL
+from paramserver.consensus.transport.grpc.introduction import PROTOCOL, Introductions
 from paramserver.consensus.transport.grpc.service import SERVICE
 from paramserver.consensus.transport.interface import Channel, Envelope
 from paramserver.consensus.transport.sockets import link
@@ -365,6 +365,26 @@ def test_nodes_compare_the_answers_that_both_know() -> None:
         finally:
             await older.stop()
             await newer.stop()
+
+    asyncio.run(main())
+
+
+def test_the_features_of_a_dead_peer_survive_a_restart() -> None:
+    async def main() -> None:
+        members, folder = addresses(3), Folder(1)
+        answers = {"adam": b"same", "later": b"new", "used": b"too"}
+        one = End(folder, members, known_answers=answers)
+        two = End(Folder(2), members, known_answers={"adam": b"same", "used": b"too"})
+        await one.start()
+        await two.start()
+        try:
+            await until(lambda: 2 in folder.features)
+        finally:
+            await two.stop()
+            await one.stop()
+        restarted = Introductions(folder, incarnation=2, members=members, known_answers=answers)
+        restarted.in_use = lambda: {"used"}
+        assert [restarted.lacking(name) for name in answers] == [[3], [2, 3], []]
 
     asyncio.run(main())
 
