@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -21,6 +23,8 @@ from paramserver.worker.checkpoint.files import SAFETENSORS, TEXT
 from paramserver.worker.checkpoint.tables import DIGESTS, KEYS, TABLES, WEIGHTS, array_name
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
+_KEY_NAME = re.compile(r"(^|[^a-z])(keys?|ids?|index|indexes|indices)$", re.IGNORECASE)
+
 
 @dataclass(frozen=True, slots=True)
 class ImportedRows:
@@ -28,6 +32,8 @@ class ImportedRows:
 
     keys: Keys
     weights: FileArray
+    from_file: ClassVar[bool] = True
+    """Reading the first rows again is cheap."""
 
     def __call__(self) -> Iterator[tuple[Keys, Flat]]:
         size = max(1, PAGE_BYTES // (16 + 4 * self.weights.shape[1]))
@@ -69,23 +75,38 @@ def imported(spec: TableSpec, path: str | os.PathLike[str]) -> ImportedRows:
 
 
 def _chosen(spec: TableSpec, arrays: Mapping[str, FileArray]) -> tuple[str | None, str]:
-    """The names of the keys and of the weights. Without keys, row i has key i."""
+    """The names of the keys and of the weights. Row i has key i only if no array of the file could hold its keys."""
     for keys, weights in ((array_name(spec.name, KEYS), array_name(spec.name, WEIGHTS)), (KEYS, WEIGHTS)):
         if keys in arrays and weights in arrays:
             return keys, weights
     by_rank = sorted(arrays, key=lambda name: len(arrays[name].shape))
     ranks = [len(arrays[name].shape) for name in by_rank]
-    if ranks == [1, 2] and _type_of(arrays[by_rank[0]])[0] in "iu":
+    if ranks == [1, 2] and _KEY_NAME.search(by_rank[0]):
         return by_rank[0], by_rank[1]
     if ranks == [2] and not by_rank[0].startswith(TABLES):
         return None, by_rank[0]
-    if f"{spec.name}.weight" in arrays and not any(name.startswith(f"{spec.name}.key") for name in arrays):
-        return None, f"{spec.name}.weight"
+    if (weights := f"{spec.name}.weight") in arrays:
+        others = [name for name in arrays if name != weights and _could_be_keys(name, arrays[name], arrays[weights])]
+        own = [name for name in arrays if name.rpartition(".")[0] == spec.name and _KEY_NAME.search(name)]
+        if len(own) == 1:
+            return own[0], weights
+        if not own and not others:
+            return None, weights
     found = listed((f"{name!r} {array.shape}" for name, array in arrays.items()), ", ") or "no arrays"
     raise CheckpointError(
         f"cannot tell which arrays hold the table; the file has {found}",
         f"name them {KEYS!r} and {WEIGHTS!r}, with the prefix {array_name(spec.name, '')!r} if there are several",
     )
+
+
+def _could_be_keys(name: str, array: FileArray, weights: FileArray) -> bool:
+    """Any array that is named like keys, or that has one integer per row, except position_ids of a transformer."""
+    if name.endswith("position_ids") or not array.shape:
+        return False
+    one_per_row = array.shape[:1] == weights.shape[:1] or (math.prod(array.shape),) == weights.shape[:1]
+    if _KEY_NAME.search(name):
+        return one_per_row or len(array.shape) == 1
+    return one_per_row and array.dtype.kind in "iu"
 
 
 def _digests(metadata: Mapping[str, str]) -> dict[str, Any]:

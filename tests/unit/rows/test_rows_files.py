@@ -45,6 +45,8 @@ def test_rows_of_any_float_type_are_imported(tmp_path, dtype):
         ({"ids": np.arange(4, 8, dtype=np.int32), "vectors": ROWS}, range(4, 8)),
         ({"weight": ROWS}, range(4)),
         ({"users.weight": ROWS, "items.weight": -ROWS, "bias": ROWS[0]}, range(4)),
+        ({"users.weight": ROWS, "encoder.position_ids": np.arange(4)[None], "steps": np.array(7)}, range(4)),
+        ({"users.ids": KEYS, "users.weight": ROWS, "items.ids": KEYS + 1, "items.weight": -ROWS}, KEYS),
     ],
 )
 def test_the_usual_layouts_are_recognized(tmp_path, arrays, keys):
@@ -66,6 +68,10 @@ def test_the_usual_layouts_are_recognized(tmp_path, arrays, keys):
         ({"weight": np.zeros((7, 3), np.float32)}, "7 rows do not fit into max_rows=6"),
         ({"a": ROWS, "b": ROWS}, r"cannot tell which arrays .* 'a' \(4, 3\)"),
         ({"weight": ROWS, "bias": ROWS[0]}, "cannot tell which arrays"),
+        ({"keys": KEYS, "users.weight": ROWS, "head.weight": ROWS[:1]}, "cannot tell which arrays"),
+        ({"vocabulary": KEYS[:, None], "users.weight": ROWS}, "cannot tell which arrays"),
+        ({"user_ids": KEYS.astype(np.float64), "users.weight": ROWS, "bias": ROWS[0]}, "cannot tell which arrays"),
+        ({"counts": np.array([9, 7, 4, 1]), "vectors": ROWS}, "cannot tell which arrays"),
         ({}, "no arrays"),
     ],
 )
