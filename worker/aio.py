@@ -286,12 +286,20 @@ class Client:
         name: str | None = None,
         timeout: float = LOAD_TIMEOUT_S,
         progress: Progress | None = None,
+        max_rows: Mapping[str, int] | None = None,
     ) -> Loaded:
         """Load a checkpoint.
 
         It takes the same arguments and raises the same errors as [`paramserver.Client.load`][].
         """
-        return await settled(self._client._start_load(path, name, timeout, progress))
+        return await settled(self._client._start_load(path, name, timeout, progress, max_rows))
+
+    async def grow(self, name: str, max_rows: Mapping[str, int], *, timeout: float | None = None) -> Description:
+        """Raise the row limits of a model's tables.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.grow`][].
+        """
+        return await settled(self._client._start_grow(name, max_rows, timeout))
 
     async def delete(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Delete a model.

@@ -349,14 +349,14 @@ class Client(ClientLocks, ModelAdmin):
                 group.
             initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
                 `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors
-                file. They are used together with `initial`.
-                All other keys start from the table's random values.
+                file. They are used together with `initial`. All other keys start from the table's random values.
 
         Returns:
             A handle, once the model has its initial weights and the rank is claimed.
 
         Raises:
-            SpecMismatch: The model exists with a different spec.
+            SpecMismatch: The model exists with a different spec. A table's `max_rows` may differ: the higher one holds.
+            FailedPrecondition: Another client created the model without `initial_rows`.
             NotFound: `tensors` is None and the model does not exist.
             RankTaken: Another session holds the rank.
             ResourceExhausted: No rank is free.

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import itertools
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded, Loader
 from paramserver.worker.checkpoint.runs import name_of
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
+from paramserver.worker.checkpoint.tables import with_max_rows
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, Round
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
@@ -248,6 +249,7 @@ class ModelAdmin:
         name: str | None = None,
         timeout: float = LOAD_TIMEOUT_S,
         progress: Progress | None = None,
+        max_rows: Mapping[str, int] | None = None,
     ) -> Loaded:
         """Load a checkpoint that `save` wrote. Training resumes from its step with bit-identical results.
 
@@ -260,21 +262,28 @@ class ModelAdmin:
             name: The model to load into. The default is the name in the file.
             timeout: Seconds until the load must be complete. The default is 600.
             progress: As in `save`.
+            max_rows: Higher row limits, by table. If the model exists, each table gets the higher of the two limits,
+                even if the load fails.
 
         Returns:
             The model's name, ID, generation and step, and the file's size.
 
         Raises:
-            InvalidArgument: The path or the name is invalid.
+            InvalidArgument: The path, the name or `max_rows` is invalid.
             CheckpointError: The file is corrupt or is not a checkpoint.
             SpecMismatch: The existing model has a different spec.
             FailedPrecondition: Another load is running.
             DeadlineExceeded: The call timed out. The load may have succeeded; `describe` reports the generation.
         """
-        return self._calls.result(self._start_load(path, name, timeout, progress))
+        return self._calls.result(self._start_load(path, name, timeout, progress, max_rows))
 
     def _start_load(
-        self, path: str | os.PathLike[str], name: str | None, timeout: float, progress: Progress | None
+        self,
+        path: str | os.PathLike[str],
+        name: str | None,
+        timeout: float,
+        progress: Progress | None,
+        max_rows: Mapping[str, int] | None = None,
     ) -> Future[Loaded]:
         self._calls.check()
         place = files.check_path(path, reading=True)
@@ -292,6 +301,8 @@ class ModelAdmin:
 
         async def work() -> Loaded:
             fragments, size = await asyncio.to_thread(_read, place)
+            if max_rows is not None:
+                fragments = [replace(one, spec=with_max_rows(one.spec, max_rows, rebucket=True)) for one in fragments]
             target = name or name_of(fragments)
             if target in self._loads:
                 raise FailedPrecondition(f"model {target!r} is being loaded by this client", "wait for that load")
@@ -326,6 +337,35 @@ class ModelAdmin:
         name = checkpoint.spec.name
         work = loader.run(checkpoint, name, lambda _done, _total: None)
         return self._calls.start(work, timeout, f"loading weights into {name!r}", loader.why)
+
+    def grow(self, name: str, max_rows: Mapping[str, int], *, timeout: float | None = None) -> Description:
+        """Raise the row limits of a model's tables. Training continues, and pauses while the servers copy the rows.
+
+        Opening the model with a larger `max_rows` has the same effect.
+
+        Args:
+            name: The model's name.
+            max_rows: The new limits, by table.
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The model, once every data group has the new limits.
+
+        Raises:
+            NotFound: The model does not exist.
+            InvalidArgument: A table does not exist, a limit is lower than before, or the rows would not fit in memory.
+            SpecMismatch: A server runs an older version, or the model has no initial values yet.
+            DeadlineExceeded: The call timed out.
+        """
+        return self._calls.result(self._start_grow(name, max_rows, timeout))
+
+    def _start_grow(self, name: str, max_rows: Mapping[str, int], timeout: float | None) -> Future[Description]:
+        self._calls.check()
+
+        async def work() -> Description:
+            return await self._catalogue.create(with_max_rows((await self._catalogue.describe(name)).spec, max_rows))
+
+        return self._calls.start(work(), timeout, f"growing {name!r}", lambda: self._catalogue.problem)
 
     def delete(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Delete a model. The servers free its memory, and the name is available immediately.

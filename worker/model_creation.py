@@ -122,6 +122,9 @@ class ModelCreator:
                 asked = replace(asked, name=found.spec.name)  # its accents may be written in another way
                 if spec.any_blocks and found.spec == replace(asked, block_bytes=found.spec.block_bytes):
                     return found
+                if spec.any_blocks and asked.tables and found.open and asked.block_bytes != found.spec.block_bytes:
+                    asked = replace(asked, block_bytes=found.spec.block_bytes)
+                    continue  # the servers accept another max_rows
                 if found.spec.mode is Mode.PUBLISHED:
                     if await self._removed_unpublished(found):
                         continue

@@ -27,12 +27,13 @@ def table(
         dim: The number of float32 values in a row.
         optimizer: `sgd`, `adagrad`, `rowwise_adagrad`, `adam` or `ftrl`. It updates only the rows that a step touches,
             so `adam` behaves like `torch.optim.SparseAdam`.
-        max_rows: The number of rows to reserve memory for. A full table drops the gradients of new keys and raises an
-            alarm. The limit is exact below 32,768 rows. A larger table may admit up to 5% more, because each bucket
-            has headroom.
+        max_rows: The number of rows to reserve memory for. A full table drops the gradients of new keys, and workers
+            log a warning. You can raise the limit later. It is exact below 32,768 rows. A larger table may admit up to
+            5% more, because each bucket has headroom.
         admit_after: The number of occurrences, up to 255, at which a key gets a row. Earlier gradients are dropped.
-            The counts are approximate, and cover about `max_rows` waiting keys.
-        expire_after_steps: Evict a row that this many consecutive steps have not updated. By default rows never expire.
+            The servers count about the last `2 * max_rows` waiting keys, and admit fewer than one in a million early.
+        expire_after_steps: Evict a row that this many consecutive steps have not updated. Steps without a gradient
+            for the table do not count. By default rows never expire.
         init_scale: Initial values are uniform between `-init_scale` and `init_scale`.
         seed: Determines the initial values, together with the key. The default is derived from the table's name.
         buckets: The number of hash ranges that are spread over the data groups, a power of two up to 256. The default

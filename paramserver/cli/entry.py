@@ -74,6 +74,7 @@ COMMANDS = (
     Command("model save", "save a checkpoint while the model trains", "paramserver.cli.models:SAVE"),
     Command("model export", "write compressed weights for inference", "paramserver.cli.export:EXPORT"),
     Command("model load", "load a checkpoint", "paramserver.cli.models:LOAD"),
+    Command("model grow", "raise the row limits of tables", "paramserver.cli.models:GROW"),
     Command("model delete", "delete a model on all servers", "paramserver.cli.models:DELETE"),
     Command("weights list", "list published weights and their versions", "paramserver.cli.weights:LIST"),
     Command("weights publish", "publish a checkpoint as the newest version", "paramserver.cli.weights:PUBLISH"),

@@ -1,4 +1,4 @@
-"""`paramserver model list|show|save|load|delete`.
+"""`paramserver model list|show|save|load|grow|delete`.
 
 Owns the texts and flags of each command, and how models are shown. Must not know: how a model is saved and loaded.
 """
@@ -34,6 +34,9 @@ TIMEOUT = Flag("--timeout", "seconds to wait for the operation", flags.number(0.
 FILE = Flag("PATH", "a .safetensors or .npz checkpoint", flags.path, metavar="PATH", required=True)
 NAME = Flag("--name", "the name to load it under (default: the saved name)", flags.name_value, metavar="NAME")
 WEIGHTS_ONLY = Flag("--weights-only", "write only weights and buffers, for load_state_dict(..., strict=True)")
+MAX_ROWS = Flag(
+    "--max-rows", "higher row limits of tables, separated by commas", table_usage.row_limits, metavar="TABLE=ROWS"
+)
 YES = Flag("--yes", "do not ask for confirmation")
 FORCE = Flag("--force", "delete the model even if workers hold ranks")
 TENSORS_SHOWN = 40
@@ -278,12 +281,28 @@ def _rounds(values: flags.Values) -> int:
 def _load(values: flags.Values) -> int:
     _check_path(values, reading=True)
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("loading") as progress:
-        loaded = client.load(values["PATH"], name=values["name"], timeout=values["timeout"], progress=progress)
+        loaded = client.load(
+            values["PATH"],
+            name=values["name"],
+            timeout=values["timeout"],
+            progress=progress,
+            max_rows=values["max_rows"],
+        )
     if values["json"]:
         print(json.dumps(asdict(loaded)))
     else:
         place = f"generation {loaded.generation} of {escape(loaded.name)}"
         print(f"{place} is open at version {loaded.step}, id {loaded.model}")
+    return codes.OK
+
+
+def _grow(values: flags.Values) -> int:
+    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
+        tables = client.grow(values["MODEL"], values["max_rows"], timeout=values["timeout"]).spec.tables
+    if values["json"]:
+        print(json.dumps({"model": values["MODEL"], "max_rows": {one.name: one.max_rows for one in tables}}))
+    else:
+        print("\n".join(listing(("table", "max rows"), [(escape(one.name), str(one.max_rows)) for one in tables])))
     return codes.OK
 
 
@@ -359,9 +378,16 @@ SAVE = Verb(
 LOAD = Verb(
     "Load a checkpoint as a new model, or replace the model of that name, which must have the same spec.",
     f"example:\n  paramserver model load digits.safetensors --name digits {SOME}\n",
-    (FILE, SERVERS, NAME, TIMEOUT, JSON),
+    (FILE, SERVERS, NAME, MAX_ROWS, TIMEOUT, JSON),
     "model load",
     _load,
+)
+GROW = Verb(
+    "Raise the row limits of a model's embedding tables while it trains.",
+    f"example:\n  paramserver model grow clicks --max-rows items=2000000 {SOME}\n",
+    (MODEL, MAX_ROWS._replace(required=True), SERVERS, TIMEOUT, JSON),
+    "model grow",
+    _grow,
 )
 DELETE = Verb(
     "Delete a model on all servers.",

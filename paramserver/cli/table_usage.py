@@ -1,4 +1,4 @@
-"""Shows the size and activity of embedding tables in `status` and `model show`."""
+"""Shows the size and activity of embedding tables in `status` and `model show`, and reads their limits."""
 
 from __future__ import annotations
 
@@ -20,6 +20,15 @@ def usage(answers: Sequence[Answer]) -> list[TableUsage]:
     from paramserver.wire.tables.usage import totals
 
     return totals(group for node in reached(answers) for group in node.groups)
+
+
+def row_limits(text: str) -> dict[str, int]:
+    """The value of `--max-rows`. Raises ValueError with the expected form."""
+    pairs = [pair.rpartition("=") for pair in text.split(",")]
+    limits = {name: int(rows) for name, _, rows in pairs if name and rows.isdecimal() and len(rows) < 20}
+    if len(limits) != len(pairs):
+        raise ValueError("TABLE=ROWS for different tables, separated by commas, such as items=2000000")
+    return limits
 
 
 def lines(tables: Sequence[TableUsage], width: int | None = None) -> list[str]:

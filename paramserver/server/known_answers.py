@@ -58,6 +58,9 @@ GROUPS_ANSWER = "65888f1d489777df26a26ea9c4fb8a18"
 TABLES = "tables"
 TABLES_ANSWER = "ec28cac615af5a468f3d454a5f6add56"
 """Of the hash, the initial values and every optimizer of tables."""
+REVISED_TABLES = "revised tables"
+REVISED_TABLES_ANSWER = "7fa69a7a10c5cc8f012ceec5fd4df361"
+"""Of an FTRL table after a `ReviseTables`, with a changing rate and steps without a gradient."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """What servers knew before they told each other. Never add to it: what is new is asked of every server."""
 
@@ -100,6 +103,7 @@ def known_answers() -> dict[str, bytes]:
         answers[ROUNDS] = _sum_digest([weighted(_numbers(seed), 50 - seed) for seed in range(5)])
         answers[GROUPS] = digest([struct.pack("<2d", norm_of(_numbers(1)[::2].copy()), norm_of(_finite(2)))])
         answers[TABLES] = digest(map(_run_table, _TABLE_OPTIMIZERS))
+        answers[REVISED_TABLES] = _run_table(_TABLE_OPTIMIZERS[-1], revised=True)
     answers |= {name: bytes.fromhex(text) for name, text in KNOWN_COMMANDS.items()}
     for codec in SCHEMES:
         decoded = decode(codec, _SHORTS.tobytes(), _SHORTS.size)
@@ -114,6 +118,7 @@ def _expected() -> dict[str, bytes]:
         ROUNDS: ROUNDS_ANSWER,
         GROUPS: GROUPS_ANSWER,
         TABLES: TABLES_ANSWER,
+        REVISED_TABLES: REVISED_TABLES_ANSWER,
     }
     texts |= KNOWN_COMMANDS | {codec.name.lower(): scheme.known_answer for codec, scheme in SCHEMES.items()}
     return {name: bytes.fromhex(text) for name, text in texts.items()}
@@ -155,14 +160,16 @@ def _run(optimizer: OptimizerSpec) -> list[bytes]:
     return [weights.tobytes(), *(slot.tobytes() for slot in slots), np.array(scalars, "<f8").tobytes()]
 
 
-def _run_table(optimizer: RowOptimizer) -> bytes:
+def _run_table(optimizer: RowOptimizer, *, revised: bool = False) -> bytes:
     """Three steps in which keys repeat, are admitted and expire."""
     spec = TableSpec(11, optimizer, max_rows=40, admit_after=2, expire_after_steps=2, seed=1, buckets=2)
-    store = RowStore(spec, range(spec.buckets))
+    store = RowStore(spec, range(spec.buckets), revised=revised)
     for step in range(3):
         keys = distinct(np.arange(-50, 50) // (step + 2))
         batch = summed(spec, keys, _drawn(step)[: 2 * 100 * spec.dim : 2])
-        store.apply([merged(spec, [batch, None, batch])], 3.0)
+        store.apply([merged(spec, [batch, None, batch])], 3.0, 0.1 / (1 + step) if revised else None)
+        if revised:
+            store.skip()
     return store.digest()
 
 

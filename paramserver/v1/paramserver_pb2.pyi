@@ -2184,6 +2184,7 @@ class BlockHeader(google.protobuf.message.Message):
     RECORDS_FIELD_NUMBER: builtins.int
     IDENTICAL_FIELD_NUMBER: builtins.int
     CLOCKS_FIELD_NUMBER: builtins.int
+    WARNINGS_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     version: builtins.int
@@ -2214,6 +2215,10 @@ class BlockHeader(google.protobuf.message.Message):
     def clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """ASP, SSP: by rank, the pushes that this version of the block contains"""
 
+    @property
+    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """APPLIED, of the part of the tables: what the worker should log, such as a full table"""
+
     def __init__(
         self,
         *,
@@ -2233,9 +2238,10 @@ class BlockHeader(google.protobuf.message.Message):
         records: builtins.bool = ...,
         identical: builtins.bool = ...,
         clocks: collections.abc.Iterable[builtins.int] | None = ...,
+        warnings: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_norm", b"_norm", "lane", b"lane", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "age_ms", b"age_ms", "block", b"block", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "holds", b"holds", "identical", b"identical", "lane", b"lane", "norm", b"norm", "records", b"records", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "age_ms", b"age_ms", "block", b"block", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "holds", b"holds", "identical", b"identical", "lane", b"lane", "norm", b"norm", "records", b"records", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
 
 global___BlockHeader = BlockHeader
@@ -4750,6 +4756,7 @@ class CreateShard(google.protobuf.message.Message):
     PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
     PART_FIELD_NUMBER: builtins.int
     PARTS_FIELD_NUMBER: builtins.int
+    REVISED_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     first_block: builtins.int
@@ -4757,6 +4764,7 @@ class CreateShard(google.protobuf.message.Message):
     placement_epoch: builtins.int
     part: builtins.int
     parts: builtins.int
+    revised: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     def __init__(
@@ -4770,11 +4778,38 @@ class CreateShard(google.protobuf.message.Message):
         placement_epoch: builtins.int = ...,
         part: builtins.int = ...,
         parts: builtins.int = ...,
+        revised: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "generation", b"generation", "model", b"model", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "spec", b"spec"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "generation", b"generation", "model", b"model", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec"]) -> None: ...
 
 global___CreateShard = CreateShard
+
+@typing.final
+class ReviseTables(google.protobuf.message.Message):
+    """Raises each table's max_rows to at least the given number. In a data group, it also switches the tables to the revised
+    rules for FTRL, admission and expiry.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    MAX_ROWS_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    @property
+    def max_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        max_rows: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["generation", b"generation", "max_rows", b"max_rows", "model", b"model"]) -> None: ...
+
+global___ReviseTables = ReviseTables
 
 @typing.final
 class LoadRows(google.protobuf.message.Message):
@@ -4933,6 +4968,7 @@ class ShardCommand(google.protobuf.message.Message):
     ADD_GATHERED_FIELD_NUMBER: builtins.int
     PUT_STATE_FIELD_NUMBER: builtins.int
     LOAD_ROWS_FIELD_NUMBER: builtins.int
+    REVISE_TABLES_FIELD_NUMBER: builtins.int
     @property
     def create(self) -> global___CreateShard: ...
     @property
@@ -4957,6 +4993,8 @@ class ShardCommand(google.protobuf.message.Message):
     def put_state(self) -> global___PutState: ...
     @property
     def load_rows(self) -> global___LoadRows: ...
+    @property
+    def revise_tables(self) -> global___ReviseTables: ...
     def __init__(
         self,
         *,
@@ -4972,10 +5010,11 @@ class ShardCommand(google.protobuf.message.Message):
         add_gathered: global___AddGathered | None = ...,
         put_state: global___PutState | None = ...,
         load_rows: global___LoadRows | None = ...,
+        revise_tables: global___ReviseTables | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "load_rows"] | None: ...
+    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "load_rows", "revise_tables"] | None: ...
 
 global___ShardCommand = ShardCommand
 
@@ -5663,6 +5702,7 @@ class CatalogueCommand(google.protobuf.message.Message):
     END_CLAIM_FIELD_NUMBER: builtins.int
     RAISE_LOCK_TOKEN_FIELD_NUMBER: builtins.int
     PASS_BARRIER_FIELD_NUMBER: builtins.int
+    REVISE_TABLES_FIELD_NUMBER: builtins.int
     PLACEMENT_RULE_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
@@ -5735,6 +5775,8 @@ class CatalogueCommand(google.protobuf.message.Message):
     def raise_lock_token(self) -> global___RaiseLockToken: ...
     @property
     def pass_barrier(self) -> global___PassBarrier: ...
+    @property
+    def revise_tables(self) -> global___ReviseTables: ...
     def __init__(
         self,
         *,
@@ -5774,11 +5816,12 @@ class CatalogueCommand(google.protobuf.message.Message):
         end_claim: global___EndClaim | None = ...,
         raise_lock_token: global___RaiseLockToken | None = ...,
         pass_barrier: global___PassBarrier | None = ...,
+        revise_tables: global___ReviseTables | None = ...,
         placement_rule: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier"] | None: ...
+    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables"] | None: ...
 
 global___CatalogueCommand = CatalogueCommand
 

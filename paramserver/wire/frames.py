@@ -158,6 +158,8 @@ class BlockFrame:
     """APPLIED: several ranks contributed, all with the same checksum."""
     clocks: tuple[int, ...] = ()
     """In asynchronous training: by rank, the pushes that `version` contains."""
+    warnings: tuple[str, ...] = ()
+    """What the worker should log about the tables of this group."""
     encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
 
@@ -254,6 +256,7 @@ def block_header(frame: BlockFrame) -> bytes:
         identical=frame.identical,
         clocks=frame.clocks,
         records=frame.records,
+        warnings=frame.warnings,
         scalars=frame.scalars,
     ).SerializeToString()
 
@@ -286,6 +289,7 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
         identical=header.identical,
         clocks=tuple(header.clocks),
         records=header.records,
+        warnings=tuple(header.warnings),
         scalars=tuple(header.scalars),
         payload=payload,
     )

@@ -50,8 +50,8 @@ def test_a_replica_continues_from_a_snapshot() -> None:
     reach("snapshots restored with rows", 11)
 
 
-def test_rows_expire_in_steps_that_do_not_update_their_table() -> None:
-    reach("rows evicted without an update", 4)
+def test_rows_do_not_age_in_steps_that_do_not_update_their_table() -> None:
+    reach("steps in which no row aged", 4)
 
 
 def test_rows_are_clipped_by_the_norm_of_the_whole_step() -> None:

@@ -122,7 +122,9 @@ class Loader:
             loop = asyncio.get_running_loop()
 
             def pages(table: SavedTable) -> Iterator[Page]:
-                for page in table.pages():
+                # A table with another max_rows has another admission filter, which starts empty.
+                blocks = next(one.filter_blocks for one in grant.model.spec.tables if one.name == table.spec.name)
+                for page in table.pages(counts=blocks == table.spec.filter_blocks):
                     yield page
                     loop.call_soon_threadsafe(stored, 16 * len(page.hashes) + page.values.nbytes + page.blocks.nbytes)
 

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from paramserver.wire.layout import Layout
 from paramserver.worker.checkpoint.blocks import BlockReader, Blocks, ReadTable
 from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.checkpoint.tables import COUNTS
 from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.rank_values import RankValues
@@ -149,6 +150,8 @@ class Saver:
             pulling = self._pull(model, pin, progress, exact=exact)
             blocks = await beside(pulling, self._keep(model, pin))
             known = await rates()
+            if model.spec.tables and self.read_table is None:
+                await self._check_not_grown(model, blocks)
         return Checkpoint(
             spec=model.spec,
             step=blocks.step,
@@ -162,6 +165,15 @@ class Saver:
             rates=needed_rates(known, blocks.step),
             origin=f"cluster {self._cluster.identity.hex()}, model {model.model}, generation {model.generation}",
         )
+
+    async def _check_not_grown(self, model: Description, blocks: Blocks) -> None:
+        """The rows and the admission counts that were read must fit the spec that the checkpoint gets."""
+        counted = (one for one in blocks.tables if COUNTS in one.columns)
+        grown = any(len(one.columns[COUNTS]) != one.spec.filter_blocks for one in counted)
+        with contextlib.suppress(NotFound, FailedPrecondition):  # it was deleted or replaced after it was read
+            grown |= (await self._catalogue.describe_again(model)).spec.tables != model.spec.tables
+        if grown:
+            raise FailedPrecondition(f"max_rows of model {model.spec.name!r} was raised during the save", "save again")
 
     async def _pull(self, model: Description, pin: PinGrant, progress: Progress, *, exact: bool) -> Blocks:
         reader, reported = self._reader(model, pin.pin), 0

@@ -9,19 +9,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from paramserver.wire.layout import FLOAT
+from paramserver.wire.spec import ModelSpec
 from paramserver.wire.tables.keys import hashed, unhashed
 from paramserver.wire.tables.optimizers import slot_columns
 from paramserver.wire.tables.pages import PAGE_BYTES, STEP, Page
-from paramserver.wire.tables.spec import COUNTERS_PER_BLOCK, TableSpec
+from paramserver.wire.tables.spec import COUNTERS_PER_BLOCK, ROWS_MAX, TableSpec, described
 from paramserver.worker.checkpoint.file_arrays import FileArray, Spool
-from paramserver.worker.errors import CheckpointError
+from paramserver.worker.errors import CheckpointError, InvalidArgument
+from paramserver.worker.tables.arrays import check_names
 
 TABLES = "tables/"
 KEYS, WEIGHTS, LAST_STEP, COUNTS = "keys", "weights", "last_step", "admission_counts"
@@ -63,8 +65,8 @@ class SavedTable:
         """`columns` or `digests`, under the names that they have in a file."""
         return {array_name(self.spec.name, column): value for column, value in values.items()}
 
-    def pages(self) -> Iterator[Page]:
-        """At least one page. Raises CheckpointError."""
+    def pages(self, *, counts: bool = True) -> Iterator[Page]:
+        """At least one page. `counts`: with the admission counts. Raises CheckpointError."""
         columns, size = self.columns, max(1, PAGE_BYTES // (16 + 4 * self.spec.width))
 
         def page(start: int, stop: int, **blocks: Any) -> Page:
@@ -75,8 +77,24 @@ class SavedTable:
         for start in range(0, max(1, len(columns[KEYS])), size):
             yield page(start, start + size)
         size = PAGE_BYTES // COUNTERS_PER_BLOCK
-        for start in range(0, self.spec.buckets * self.spec.bucket_blocks, size):
+        for start in range(0, self.spec.filter_blocks if counts else 0, size):
             yield page(0, 0, first_block=start, blocks=columns[COUNTS].read(start, start + size))
+
+
+def with_max_rows(spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: bool = False) -> ModelSpec:
+    """The spec with higher row limits, by table. `rebucket`: add the buckets that a new table of that size would have.
+    Raises InvalidArgument."""
+    check_names("max_rows", max_rows, spec.tables)
+    tables = []
+    for table in spec.tables:
+        asked = described(table.dim, table.optimizer, max_rows=max_rows.get(table.name, table.max_rows))
+        if asked.validate() or asked.max_rows < table.max_rows:
+            expected = f"expected an integer from the table's current limit, {table.max_rows:,}, to {ROWS_MAX:,}"
+            raise InvalidArgument(f"max_rows of table {table.name!r} is {asked.max_rows!r}", expected)
+        # Smaller buckets fill unevenly, so they need room beyond the rows that are there.
+        more = rebucket and asked.max_rows >= 2 * table.max_rows
+        tables.append(replace(table, max_rows=asked.max_rows, buckets=max(table.buckets, asked.buckets * more)))
+    return replace(spec, tables=tuple(tables))
 
 
 async def spooled(
@@ -115,7 +133,7 @@ def verified(
         name = array_name(spec.name, column)
         if not isinstance(array := arrays.pop(name, None), FileArray):
             raise CheckpointError(f"array {name!r} is missing", "the file was truncated, or changed by another program")
-        rows = spec.buckets * spec.bucket_blocks if column == COUNTS else (*columns.get(KEYS, array).shape, 0)[0]
+        rows = spec.filter_blocks if column == COUNTS else (*columns.get(KEYS, array).shape, 0)[0]
         if (array.shape, array.dtype) != ((rows, *row_shape), dtype):
             received = f"{array.shape} {array.dtype.name}"
             raise CheckpointError(f"array {name!r}: expected {(rows, *row_shape)} {dtype.name}, received {received}")

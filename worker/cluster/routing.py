@@ -12,6 +12,7 @@ import asyncio
 from dataclasses import dataclass, replace
 
 from paramserver.worker.transport.retry import RetryBudget
+from paramserver.worker.transport.server_warnings import ServerWarnings
 
 GROUPS_MAX = 65_536
 """Routes that are kept. Announcements of further groups are ignored; no cluster has that many."""
@@ -35,6 +36,8 @@ class Routes:
     def __init__(self) -> None:
         self.retries = RetryBudget()
         """Shared by everything that retries a request to a leader."""
+        self.warnings = ServerWarnings()
+        """Shared by all streams to leaders."""
         self._routes: dict[int, Route] = {}
         self._changed: dict[int, asyncio.Event] = {}
 

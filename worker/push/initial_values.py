@@ -29,6 +29,8 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFo
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.loading import InitialRows, RowLoader
+from paramserver.worker.tables.lookup import RowReader
+from paramserver.worker.tables.missing_rows import check_rows_loaded
 from paramserver.worker.transport.network import Network, PushMethod
 from paramserver.worker.transport.refusals import LeaseGone, to_error
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
@@ -81,10 +83,11 @@ class Initializer:
         """Kept once they are made, even if the lease is lost meanwhile."""
         self.state = ""
         """What it waits for, for error messages."""
+        self._unsent_rows = rows
 
     async def run(self, model: Description, initial: Initial | None) -> Description:
         """Return the model once it is open. Without `initial`, wait until another client has given it values. Goes on
-        until it is cancelled. Raises Replaced, and what `initial` raises."""
+        until it is cancelled. Raises Replaced, what `initial` raises, and FailedPrecondition for dropped rows."""
         backoff = Backoff(OTHERS_BACKOFF)
         while not model.open:
             if initial is None:
@@ -98,6 +101,16 @@ class Initializer:
             if not model.open:
                 await asyncio.sleep(backoff.next_s())
         self.state, self._values = "", None
+        if self._unsent_rows:
+            reader = RowReader(
+                model=lambda: model,
+                layout=Layout(model.spec),
+                network=self._network,
+                cluster=self._cluster,
+                routes=self._routes,
+                unknown=lambda: self._catalogue.check_exists(model),
+            )
+            await check_rows_loaded(model.spec, self._unsent_rows, reader)
         return model
 
     async def _described(self, model: Description) -> Description:
@@ -132,6 +145,7 @@ class Initializer:
             await sender.send(self._network, self._routes, self._values, layout)
             await self._rows.load(model, epoch)
             await self._catalogue.open(model, epoch)
+            self._unsent_rows = None
         except (LeaseGone, NotFound) as error:
             self.state = error.cause
 

@@ -251,6 +251,8 @@ class GroupPusher:
                     self.holds = True
                     if self._step is not None and self._step.release_due:
                         self._wake.set()
+            if frame.warnings:
+                self._routes.warnings.report(frame.warnings)
             step = self._step
             if step is not None and step.handle_answer(frame) and step.complete:
                 self._step = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -13,6 +14,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import clocks
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.tables.keys import distinct
+from paramserver.wire.tables.optimizers import pretrained
 from paramserver.wire.tables.pages import PAGE_BYTES, STEP, Page
 from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.cluster.catalogue import Description
@@ -28,6 +30,8 @@ from paramserver.worker.transport.refusals import LeaseGone, to_error
 InitialRows: TypeAlias = Mapping[str, tuple[Any, Any] | Callable[[], Iterable[Any]] | str | os.PathLike[str]]
 """By table: a pair of keys and rows, or a function that returns an iterator of such pairs or of pages. The function is
 called again if the lease is lost."""
+
+log = logging.getLogger("paramserver")
 
 
 def check_initial_rows(rows: InitialRows | None, tables: Sequence[TableSpec], *, with_initial: bool) -> None:
@@ -85,7 +89,8 @@ class RowLoader:
 
 
 def _pages(table: TableSpec, given: Any) -> Iterator[Page]:
-    size = max(1, PAGE_BYTES // (16 + 4 * table.dim))
+    size = max(1, PAGE_BYTES // (16 + 4 * table.width))
+    expires = bool(table.expire_after_steps)
     for chunk in given() if callable(given) else [given]:
         if isinstance(chunk, Page):
             yield chunk
@@ -95,10 +100,18 @@ def _pages(table: TableSpec, given: Any) -> Iterator[Page]:
         if len(found.hashes) < len(keys):
             repeated = keys[np.bincount(found.inverse)[found.inverse] > 1][0]
             raise InvalidArgument(f"initial rows of table {table.name!r}: key {repeated} is repeated")
+        if expires and rows.any():
+            expires = False
+            log.warning(
+                "table %r has initial rows and expire_after_steps=%d: a pretrained row that so many steps do not "
+                "update is evicted, and its key gets a random initial value",
+                table.name,
+                table.expire_after_steps,
+            )
         order = found.inverse.argsort()
         for start in range(0, len(keys), size):
             hashes, values = found.hashes[start : start + size], rows[order[start : start + size]]
             if not (finite := np.isfinite(values).all(axis=1)).all():
                 key = keys[order[start + finite.argmin()]]
                 raise InvalidArgument(f"initial rows of table {table.name!r}: the row of key {key} is not finite")
-            yield Page(hashes, np.zeros(len(hashes), STEP), values)
+            yield Page(hashes, np.zeros(len(hashes), STEP), pretrained(table.optimizer, values))

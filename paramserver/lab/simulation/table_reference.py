@@ -28,7 +28,7 @@ class ReferenceTable:
         self.spec = spec
         self.buckets = range(spec.buckets) if buckets is None else buckets
         self.versions: list[dict[int, tuple[Array, int]]] = [{}]
-        """By hash: the stored row, and the step that last updated it."""
+        """By hash: the stored row, and the number of the update that last changed it."""
         self.counts: Counter[str] = Counter()
         self._occurrences: Counter[int] = Counter()
         self._updates = 0
@@ -57,9 +57,9 @@ class ReferenceTable:
         return {hash_: total for hash_, total in totals.items() if total is not None}
 
     def step(self, by_rank: Sequence[Given], divisor: float = 1.0, rate: float | None = None) -> None:
-        """Add a version. If no rank gives anything, rows only expire."""
-        spec, step, rows = self.spec, len(self.versions) - 1, dict(self.versions[-1])
-        if trained := any(given is not None for given in by_rank):
+        """Add a version. If no rank gives anything, the table does not change or age."""
+        spec, step, rows = self.spec, self._updates, dict(self.versions[-1])
+        if any(given is not None for given in by_rank):
             rule = rule_of(spec.optimizer, self._updates, divisor, rate)
             self._updates += 1
             occurrences = Counter(one for given in by_rank if given is not None for one in hashed(given[0]).tolist())
@@ -67,10 +67,12 @@ class ReferenceTable:
                 row = rows[hash_][0] if hash_ in rows else self._admitted(hash_, occurrences[hash_], rows)
                 if row is not None:
                     rows[hash_] = updated(rule, row[None], total[None])[0], step
-        for hash_, (_, last) in list(rows.items()):
-            if spec.expire_after_steps and step - last >= spec.expire_after_steps:
-                del rows[hash_]
-                self.counts["rows evicted" if trained else "rows evicted without an update"] += 1
+            for hash_, (_, last) in list(rows.items()):
+                if spec.expire_after_steps and step - last >= spec.expire_after_steps:
+                    del rows[hash_]
+                    self.counts["rows evicted"] += 1
+        elif spec.expire_after_steps and rows:
+            self.counts["steps in which no row aged"] += 1
         self.versions.append(rows)
 
     def _admitted(self, hash_: int, occurrences: int, rows: dict[int, tuple[Array, int]]) -> Array | None:

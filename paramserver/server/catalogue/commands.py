@@ -27,7 +27,7 @@ from paramserver.server.catalogue.placement.records import (
 from paramserver.server.catalogue.state import AccessToken, Member, Node, PinStage, RateStage, Round, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.messages import fill, read
-from paramserver.server.shard.commands import Loaded
+from paramserver.server.shard.commands import Loaded, ReviseTables
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs
 from paramserver.wire.errors import Refusal
@@ -299,6 +299,7 @@ Command: TypeAlias = (
     | SetRoster
     | RestoreHistory
     | TakeCut
+    | ReviseTables
     | PlacementCommand
     | AccessToken
     | RevokeToken
@@ -343,6 +344,7 @@ _PLAIN: dict[str, type[Any]] = {
     "end_claim": EndClaim,
     "raise_lock_token": RaiseLockToken,
     "pass_barrier": PassBarrier,
+    "revise_tables": ReviseTables,
 }
 """By its name in `CatalogueCommand`: each command whose message has its fields. The others are written out below."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}

@@ -52,7 +52,7 @@ from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied, Se
 from paramserver.server.catalogue.state import AccessToken, Model, ModelId, Node, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.defaults import LEASE_MS
-from paramserver.server.known_answers import CUT
+from paramserver.server.known_answers import CUT, REVISED_TABLES
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.protos import View
 from paramserver.wire.spec import Mode
@@ -171,6 +171,7 @@ class CatalogueLeader:
             self._execute,
             self._report,
             lambda: self._machine.leaving,
+            lambda: not self.lacking(REVISED_TABLES),
         )
         self._leases.leading(self._machine.models, self._now_ms())
         tasks = [

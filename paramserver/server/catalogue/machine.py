@@ -1,10 +1,10 @@
 """Group 0's state machine: models, placement, views, ranks, sessions.
 
 Invariants: a command with a session takes effect at most once; ids, view numbers and epochs only rise; a model keeps
-its spec, and takes no initial values once it is open. It records what should be: a data group acts only on its own log,
-into which `reconciler.py` brings these decisions. Deterministic: nothing here reads a clock, and a lease ends by a
-command. `apply` runs on the apply thread; any thread may read `models`, `nodes` and `session()`, since every published
-value is immutable. Must not know: weights, gRPC, who leads.
+its spec, except that `max_rows` can rise, and takes no initial values once it is open. It records what should be: a
+data group acts only on its own log, into which `reconciler.py` brings these decisions. Deterministic: nothing here
+reads a clock, and a lease ends by a command. `apply` runs on the apply thread; any thread may read `models`, `nodes`
+and `session()`, since every published value is immutable. Must not know: weights, gRPC, who leads.
 """
 
 from __future__ import annotations
@@ -73,9 +73,11 @@ from paramserver.server.catalogue.state import (
     SessionId,
 )
 from paramserver.server.catalogue.tokens.records import RevokeToken, change
+from paramserver.server.shard.commands import ReviseTables
 from paramserver.wire.errors import Reason
 from paramserver.wire.protos import View, shared_spec_proto
 from paramserver.wire.spec import Mode
+from paramserver.wire.tables.limits import grown
 
 T = TypeVar("T")
 
@@ -229,6 +231,8 @@ class CatalogueMachine:
                 return self._restore_history(command)
             case TakeCut():
                 return self._cut(command)
+            case ReviseTables():
+                return self._grow(command)
             case locks.EndClaim() | locks.RaiseLockToken() | locks.PassBarrier():
                 self.locks = locks.change(self.locks, command)
                 return Answer(ok=True)
@@ -332,6 +336,18 @@ class CatalogueMachine:
         sharding.add(self._held, created)
         self._put(created)
         return Answer(ok=True, value=created.model)
+
+    def _grow(self, command: ReviseTables) -> Answer:
+        model = self._find(command.model, command.generation)
+        if isinstance(model, Answer):
+            return model
+        try:
+            changed = replace(model, spec=grown(model.spec, command.max_rows))
+        except ValueError as error:
+            return refusal(Reason.INVALID, str(error))
+        self._specs_bytes += _spec_bytes(changed) - _spec_bytes(model)
+        self._put(changed)
+        return Answer(ok=True)
 
     def _delete(self, command: DeleteModel, session: SessionId) -> Answer:
         model = self._find(command.model, command.generation)

@@ -26,6 +26,7 @@ from paramserver.server.shard.commands import (
     HoldShard,
     OpenShard,
     PinShard,
+    ReviseTables,
     SetRate,
     SetView,
     Small,
@@ -34,6 +35,7 @@ from paramserver.server.shard.commands import (
 from paramserver.server.shard.results import RejectReason
 from paramserver.wire.block_runs import Runs
 from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.tables.limits import limits_of
 
 log = logging.getLogger(__name__)
 
@@ -88,6 +90,8 @@ class Confirmed:
     pinned: tuple[int, int] = (0, 0)
     """(number, step) of the pin."""
     unpinned: int = 0
+    max_rows: tuple[int, ...] = ()
+    """Of the last `ReviseTables`."""
     trouble: str = ""
     """Why the last attempt failed."""
 
@@ -101,7 +105,10 @@ class ShardReconciler:
         execute: Execute,
         report: Callable[[Report], Awaitable[None]],
         leaving: Callable[[], Mapping[ModelId, Leaving]] = dict,
+        can_revise: Callable[[], bool] = lambda: True,
     ) -> None:
+        """`can_revise`: whether every node knows `ReviseTables`."""
+        self._can_revise = can_revise
         self._leaving = leaving
         self._models = models
         self._execute = execute
@@ -266,6 +273,8 @@ class ShardReconciler:
                 part=model.shards.index(shard) if model.spec.tables else 0,
                 parts=len(model.shards) if model.spec.tables else 0,
             )
+        if confirmed.max_rows != (limits := limits_of(model.spec)) and self._can_revise():
+            return ReviseTables(model=number, generation=generation, max_rows=limits)
         if model.open and not confirmed.opened:
             return OpenShard(model=number, generation=generation, epoch=model.initialization.epoch)
         if confirmed.view < model.view.number and not model.holds_version:
@@ -307,6 +316,8 @@ class ShardReconciler:
                 case CreateShard():
                     await self._report(ShardCreated(command.model, command.generation, group))
                     confirmed.created = True
+                case ReviseTables(max_rows=max_rows):
+                    confirmed.max_rows = max_rows
                 case OpenShard():
                     confirmed.opened = True
                 case SetView(view=view):

@@ -1,19 +1,33 @@
-"""Counts the occurrences of keys that have no row yet, for `admit_after`: a blocked counting Bloom filter.
+"""Counts the occurrences of keys that have no row yet, for `admit_after`.
 
-A key has three counters in one block, and its count is the smallest of them. A key that passes takes its count out
-again. A block that is more than half in use is cleared, so rare keys never saturate the filter. Blocks are in the order
-of the hashes and never span buckets, so the result does not depend on the parts.
+A key's hash selects a block of 16 slots. A slot has a key's 24-bit tag and its count, so a key inherits the count of
+another one less than once in a million occurrences, whatever the size of a step. A block keeps the keys that occurred
+most recently. Blocks are in the order of the hashes and never span buckets, so the result does not depend on the parts.
+
+Tables that are not revised use each block as a counting Bloom filter instead, and a revised table continues with such a
+block until it is empty or crowded. At least half of its bytes are zero, whereas a block of slots has no zero byte.
 """
 
 from __future__ import annotations
+
+from functools import partial
+from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.server.rows.memory import reserved
 from paramserver.server.rows.state import OldBlocks
-from paramserver.wire.tables.keys import Hashes
+from paramserver.wire.tables.keys import Hashes, mixed
 from paramserver.wire.tables.spec import ADMIT_AFTER_MAX, COUNTERS_PER_BLOCK, TableSpec
+
+Bytes: TypeAlias = npt.NDArray[np.uint8]
+Indices: TypeAlias = npt.NDArray[np.intp]
+Passed: TypeAlias = npt.NDArray[np.bool_]
+
+_SLOTS = COUNTERS_PER_BLOCK // 4
+_EMPTY = np.uint32(0xFFFFFFFF)
+_TAG_BITS = 24
 
 
 def first_block_from(spec: TableSpec, start: int) -> int:
@@ -33,24 +47,62 @@ class AdmissionFilter:
         self._spec = spec
         self.first_block = buckets.start * spec.bucket_blocks
         self.blocks: npt.NDArray[np.uint8] = reserved((len(buckets) * spec.bucket_blocks, COUNTERS_PER_BLOCK), np.uint8)
+        self.overflowed = False
+        """Whether a step has had so many new keys that a tenth of them found no slot. It is not replicated."""
 
-    def passes(self, hashes: Hashes, counts: npt.NDArray[np.uint8]) -> tuple[npt.NDArray[np.bool_], OldBlocks]:
+    def passes(self, hashes: Hashes, counts: Bytes, step: int, *, revised: bool) -> tuple[Passed, OldBlocks]:
         """Count all distinct keys of a step that have no row. Returns which of them have occurred often enough, and
         the numbers and old contents of the blocks that this changed."""
-        total = np.uint64(self._spec.buckets * self._spec.bucket_blocks)
-        blocks = ((hashes >> np.uint64(32)) * total >> np.uint64(32)).view(np.int64) - self.first_block
-        touched, inverse = np.unique(blocks, return_inverse=True)
-        old = self.blocks[touched]
-        counters = old.astype(np.int32).reshape(-1)
+        total = np.uint64(self._spec.filter_blocks)
+        numbers = ((hashes >> np.uint64(32)) * total >> np.uint64(32)).view(np.int64) - self.first_block
+        touched, inverse = np.unique(numbers, return_inverse=True)
+        old, passed = self.blocks[touched], np.empty(len(hashes), bool)
+        in_use = np.count_nonzero(old, axis=1)
+        bloom = (in_use > 0) & (in_use + 3 * np.bincount(inverse) <= COUNTERS_PER_BLOCK // 2) | (not revised)
+        for chosen, count in ((bloom, self._count_in_bloom_filter), (~bloom, partial(self._count_in_slots, step))):
+            if (keys := chosen[inverse]).any():
+                places = (chosen.cumsum() - 1)[inverse[keys]]
+                passed[keys], self.blocks[touched[chosen]] = count(old[chosen], places, hashes[keys], counts[keys])
+        return passed, (touched, old)
+
+    def _count_in_slots(
+        self, step: int, blocks: Bytes, places: Indices, hashes: Hashes, counts: Bytes
+    ) -> tuple[Passed, Bytes]:
+        """`places`: the position of each key's block in `blocks`."""
+        slots = np.where(blocks.all(axis=1, keepdims=True), blocks.view("<u4"), _EMPTY)
+        low = hashes.astype(np.uint32)
+        tags = (low % 254 + 1) | (low // 254 % 254 + 1) << 8 | (low // 254**2 % 254 + 1) << 16
+        keys, columns = np.nonzero(slots[places] & ((1 << _TAG_BITS) - 1) == tags[:, None])
+        totals = np.maximum(counts, 1).astype(np.uint32)
+        totals[keys] += slots[places[keys], columns] >> _TAG_BITS
+        slots[places[keys], columns] = _EMPTY
+        passed: Passed = totals >= self._spec.admit_after
+        # If a block overflows, the highest counts stay. Ties are drawn again in each step, so no key always loses.
+        waiting = np.flatnonzero(~passed)
+        draws = (mixed(hashes[waiting] ^ np.uint64(step)) >> np.uint64(40)).view(np.int64)
+        order = places[waiting] << 32 | (ADMIT_AFTER_MAX - totals[waiting].astype(np.int64)) << 24 | draws
+        waiting = waiting[order.argsort(kind="stable")]
+        ranks = np.arange(len(waiting)) - places[waiting].searchsorted(places[waiting])
+        kept = waiting[ranks < _SLOTS]
+        self.overflowed |= 10 * (len(waiting) - len(kept)) > len(waiting) + 10 * _SLOTS
+        both = np.concatenate([np.full_like(slots, _EMPTY), slots], axis=1)
+        both[places[kept], ranks[ranks < _SLOTS]] = tags[kept] | totals[kept] << _TAG_BITS
+        newest = (both == _EMPTY).argsort(axis=1, kind="stable")[:, :_SLOTS]
+        return passed, np.ascontiguousarray(np.take_along_axis(both, newest, axis=1), "<u4").view(np.uint8)
+
+    def _count_in_bloom_filter(
+        self, blocks: Bytes, places: Indices, hashes: Hashes, counts: Bytes
+    ) -> tuple[Passed, Bytes]:
+        """A key has three counters, and its count is the smallest of them. A key that passes takes its count out again.
+        A block that is more than half in use is cleared."""
+        counters = blocks.astype(np.int32).reshape(-1)
         # Three different counters: a start and an odd stride.
         bits = hashes.view(np.int64)[:, None]
-        offsets = ((bits & 63) + np.arange(3) * ((bits >> 6) & 63 | 1)) & 63
-        places = inverse[:, None] * COUNTERS_PER_BLOCK + offsets
-        np.add.at(counters, places.reshape(-1), counts.astype(np.int32).repeat(3))
-        estimates = counters[places].min(axis=1)
-        passed: npt.NDArray[np.bool_] = estimates >= self._spec.admit_after
-        np.subtract.at(counters, places[passed].reshape(-1), estimates[passed].repeat(3))
+        own = places[:, None] * COUNTERS_PER_BLOCK + (((bits & 63) + np.arange(3) * ((bits >> 6) & 63 | 1)) & 63)
+        np.add.at(counters, own.reshape(-1), counts.astype(np.int32).repeat(3))
+        estimates = counters[own].min(axis=1)
+        passed: Passed = estimates >= self._spec.admit_after
+        np.subtract.at(counters, own[passed].reshape(-1), estimates[passed].repeat(3))
         result = counters.clip(0, ADMIT_AFTER_MAX).astype(np.uint8).reshape(-1, COUNTERS_PER_BLOCK)
         result[np.count_nonzero(result, axis=1) > COUNTERS_PER_BLOCK // 2] = 0
-        self.blocks[touched] = result
-        return passed, (touched, old)
+        return passed, result

@@ -56,18 +56,28 @@ class RowArrays:
 
     def __init__(self, spec: TableSpec, capacity: int) -> None:
         self.spec = spec
-        self.index = Index(capacity)
-        self.hashes = self.index.hashes
-        self.steps: npt.NDArray[np.int64] = reserved((len(self.hashes),), STEP)
-        """The step that last updated each row."""
-        self.values: Flat = reserved((len(self.hashes), spec.width), FLOAT)
         self.used = 0
         """Row numbers from here on have never held a row."""
         self.fingerprint = 0
-        self._free: Positions = reserved((capacity,), np.int32)
         self._free_count = 0
-        arrays = (self.values, self.steps, self.hashes, _multipliers(spec.width))
-        self._native = (*arrays, spec.dim, *initial_parameters(spec))
+        self.reserve(capacity)
+
+    def reserve(self, capacity: int) -> None:
+        """Move the rows to arrays of this capacity. Each array is complete before a reader can see it."""
+        spec, used, index = self.spec, self.used, Index(capacity)
+        steps, values = reserved((len(index.hashes),), STEP), reserved((len(index.hashes), spec.width), FLOAT)
+        free = reserved((capacity,), np.int32)
+        if used:
+            index.hashes[:used], steps[:used], values[:used] = self.hashes[:used], self.steps[:used], self.values[:used]
+            free[: self._free_count] = self._free[: self._free_count]
+            index.add(np.flatnonzero(steps[:used] != FREE).astype(np.int32))
+        self.index = index
+        self.hashes: Hashes = index.hashes
+        self.steps: npt.NDArray[np.int64] = steps
+        """When each row was last updated, by the store's clock."""
+        self.values: Flat = values
+        self._free: Positions = free
+        self._native = (values, steps, index.hashes, _multipliers(spec.width), spec.dim, *initial_parameters(spec))
 
     def __len__(self) -> int:
         return self.used - self._free_count

@@ -29,7 +29,7 @@ class Expiry:
         self._scanned_below = 0
 
     def due(self, step: int) -> Positions:
-        """The rows that expire at the end of `step`. Call it for every step."""
+        """The rows that expire at the end of `step`, by the store's clock. Call it for every step of that clock."""
         after = self._arrays.spec.expire_after_steps
         oldest, steps = step - after, self._arrays.steps[: self._arrays.used]
         if oldest >= self._scanned_below:
@@ -51,7 +51,13 @@ class EvictionLog:
         self.entries: deque[tuple[int, Hashes]] = deque()
         self.first_step = first_step
         """The log is complete from this step on."""
-        self._room = max(capacity // 8, 1 << 16)
+        self._room = self._limit = 0
+        self.reserve(capacity)
+
+    def reserve(self, capacity: int) -> None:
+        """Set the memory limit for a part of this many rows."""
+        limit = max(capacity // 8, 1 << 16)
+        self._room, self._limit = self._room + limit - self._limit, limit
 
     def add(self, step: int, hashes: Hashes) -> None:
         self.entries.append((step, hashes))

@@ -45,7 +45,7 @@ def dump(view: View) -> Iterator[Buffer]:
             yield from buffers
 
 
-def restore(spec: TableSpec, buckets: range, take: Callable[[int], bytes]) -> RowStore:
+def restore(spec: TableSpec, buckets: range, take: Callable[[int], bytes], *, revised: bool = True) -> RowStore:
     """The part that `dump` wrote. `take(n)` returns the next n bytes or raises. Raises ValueError for corrupt data."""
 
     def number() -> int:
@@ -63,7 +63,7 @@ def restore(spec: TableSpec, buckets: range, take: Callable[[int], bytes]) -> Ro
         return OldWeights(keys, np.frombuffer(take(4 * len(keys) * spec.dim), FLOAT).reshape(-1, spec.dim))
 
     step, fingerprint, evictions_from, evictions, previous, *counters = _HEAD.unpack(take(_HEAD.size))
-    store = RowStore(spec, buckets, step)
+    store = RowStore(spec, buckets, step, revised=revised)
     store.previous = None if previous < 0 else tuple(old_weights() for _ in range(previous))
     store.evictions.first_step = evictions_from
     for _ in range(evictions):

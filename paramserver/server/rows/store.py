@@ -2,6 +2,8 @@
 
 Invariants: a step is applied atomically and never fails for its content; a lookup changes nothing; results depend only
 on the spec and the batches, not on the part's range, the pieces, row numbers or open views.
+
+A store that is not *revised* follows the first rules for FTRL, admission and expiry, as older servers and logs need.
 """
 
 from __future__ import annotations
@@ -32,13 +34,16 @@ __all__ = ["Counters", "RowStore", "StepGone", "View", "ViewLost"]
 class RowStore:
     """Thread-safe. It reserves address space for a full part, and uses memory as rows arrive."""
 
-    def __init__(self, spec: TableSpec, buckets: range, step: int = 0) -> None:
+    def __init__(self, spec: TableSpec, buckets: range, step: int = 0, *, revised: bool = True) -> None:
         capacity = spec.bucket_rows * len(buckets)
         self.spec = spec
         self.buckets = buckets
+        self.revised = revised
         self.step = step
         """The next step to apply, which is the version of the rows."""
         self.counters = Counters()
+        self.rejecting = False
+        """Whether the last update dropped a key for lack of room. It is not replicated."""
         self.arrays = RowArrays(spec, capacity)
         self.filter = AdmissionFilter(spec, buckets)
         self.evictions = EvictionLog(capacity, step)
@@ -60,6 +65,16 @@ class RowStore:
     def full(self) -> bool:
         """Whether some bucket admits no more rows."""
         return bool(self._bucket_rows.max() >= self.spec.bucket_rows)
+
+    @property
+    def turns_keys_away(self) -> bool:
+        """Whether new keys lose their gradients. Expiry may have made a little room since the last one did."""
+        return self.rejecting or (self.full and self.counters.rejected > 0)
+
+    @property
+    def counts_updates(self) -> bool:
+        """Whether the clock of the rows counts updates instead of steps, so that a frozen table does not age."""
+        return self.revised and bool(self.spec.expire_after_steps)
 
     @property
     def memory_bytes(self) -> int:
@@ -99,27 +114,44 @@ class RowStore:
         before = np.empty((len(hashes), self.spec.width), FLOAT)
         with self.lock:
             undo = self._begin_step()
-            rule = rule_of(self.spec.optimizer, self.counters.updates, divisor, learning_rate)
+            rule = rule_of(self.spec.optimizer, self.counters.updates, divisor, learning_rate, revised=self.revised)
+            now, rejected = self.counters.updates if self.counts_updates else self.step, self.counters.rejected
             rows = self.arrays.index.find(hashes)
             admitted = self._admitted(np.flatnonzero(rows < 0), hashes, pieces, undo)
             rows[admitted] = new = self.arrays.allocate(len(admitted))
             self._keep(rows)
             if len(new):
-                self._insert(new, hashes[admitted], np.full(len(new), self.step, STEP), None)
+                self._insert(new, hashes[admitted], np.full(len(new), now, STEP), None)
             steps = self.arrays.steps.take(rows)
             steps[admitted] = FREE
             undo.rows.append(OldRows(rows, hashes, steps, before))
             start = 0
             for piece in pieces:
                 part = slice(start, start := start + len(piece))
-                self.arrays.update(rule, self.step, rows[part], hashes[part], piece.gradients, before[part])
+                self.arrays.update(rule, now, rows[part], hashes[part], piece.gradients, before[part])
             self._count(updates=1)
-            self._end_step(undo)
+            self.rejecting = self.counters.rejected > rejected
+            self._end_step(undo, now)
 
     def skip(self) -> None:
-        """Advance by one step without an update. Rows still expire."""
+        """Advance by one step without an update."""
         with self.lock:
-            self._end_step(self._begin_step())
+            self._end_step(self._begin_step(), None if self.counts_updates else self.step)
+
+    def revise(self, spec: TableSpec) -> None:
+        """Follow the revised rules from now on, with a spec whose `max_rows` may be higher. Growing copies all rows,
+        and a larger admission filter starts empty."""
+        with self.lock:
+            before, self.spec, self.revised = self.spec, spec, True
+            self._expiry.forget()
+            if spec.bucket_rows != before.bucket_rows:
+                self.arrays.reserve(spec.bucket_rows * len(self.buckets))
+                self.evictions.reserve(spec.bucket_rows * len(self.buckets))
+                self.rejecting = False
+            if spec.bucket_blocks != before.bucket_blocks:
+                self.filter = AdmissionFilter(spec, self.buckets)
+                if self._undo is not None:
+                    self._undo.blocks = None
 
     def view(self, spill: Path | None = None) -> View:
         """Freeze the current step. The caller must close the view. `spill` is a directory for a temporary file."""
@@ -171,7 +203,7 @@ class RowStore:
         """Of the positions of keys without a row, those that get one."""
         if self.spec.counted and len(new):
             counts = np.concatenate([piece.counts for piece in pieces if piece.counts is not None])
-            passes, undo.blocks = self.filter.passes(hashes[new], counts[new])
+            passes, undo.blocks = self.filter.passes(hashes[new], counts[new], self.step, revised=self.revised)
             passed = new[passes]
             self._count(filtered=len(new) - len(passed))
             new = passed
@@ -190,8 +222,9 @@ class RowStore:
         self._previous_view, self._undo = None, Undo(self.counters, self.fingerprint)
         return self._undo
 
-    def _end_step(self, undo: Undo) -> None:
-        if self.spec.expire_after_steps and len(rows := self._expiry.due(self.step)):
+    def _end_step(self, undo: Undo, now: int | None) -> None:
+        """`now`: the step by the clock of the rows, or None if that clock does not count it."""
+        if self.spec.expire_after_steps and now is not None and len(rows := self._expiry.due(now)):
             rows = rows[self.arrays.hashes[rows].argsort()]
             evicted = OldRows(rows, self.arrays.hashes[rows], self.arrays.steps[rows], self.arrays.values[rows])
             self._remove(rows)

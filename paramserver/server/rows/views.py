@@ -63,7 +63,7 @@ class View:
         self.counters, self.fingerprint, self.previous = store.counters, store.fingerprint, store.previous
         self.evictions = tuple(store.evictions.entries)
         self.evictions_from = store.evictions.first_step
-        self._store = store
+        self._store, self._counts_updates = store, store.counts_updates
         self._first_block, self._blocks = store.filter.first_block, store.filter.blocks.copy()
         self._frozen: FrozenRows | None = FrozenRows(store.arrays, spill)
         self._why_lost = "was closed"
@@ -201,7 +201,9 @@ class View:
             if since not in orders:
                 if len(orders) >= _ORDERS_KEPT:
                     del orders[next(iter(orders))]
-                order = orders[since] = _Order(self.spec, frozen, since or 0)
+                # A clock that counts updates has advanced by at most one per step, so no changed row is left out.
+                behind = self.step - self.counters.updates if self._counts_updates else 0
+                order = orders[since] = _Order(self.spec, frozen, max(0, (since or 0) - behind))
                 recent = [hashes for step, hashes in self.evictions if since is not None and step >= since]
                 if recent:
                     # A key that has a row again is among the changed rows.

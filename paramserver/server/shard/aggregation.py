@@ -622,6 +622,7 @@ class GradientAggregator:
             term=self._leader.term,
             norm=norm,
             identical=identical,
+            warnings=self.shard.warnings(block),
             payload=b"" if encoded is None else encoded.payload,
         )
 

@@ -129,6 +129,8 @@ class CreateShard:
     loaded: Loaded | None = None
     part: int = 0
     parts: int = 0
+    revised: bool = False
+    """Whether a `ReviseTables` has changed the shard since. Only the state has it, never a log entry."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,6 +144,15 @@ class LoadRows:
     page: bytes
     clocks: bytes = b""
     """For an asynchronous model that is loaded from a checkpoint: the part's clocks, a little-endian u64 per rank."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReviseTables:
+    """Switch the tables to the revised rules, and raise the `max_rows` of each to at least the given number."""
+
+    model: int
+    generation: int
+    max_rows: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -224,6 +235,7 @@ Small: TypeAlias = (
     | AddGathered
     | PutState
     | LoadRows
+    | ReviseTables
 )
 Command: TypeAlias = UpdateBlock | InitialBlock | Small
 Buffer: TypeAlias = npt.NDArray[np.uint8]
@@ -331,6 +343,7 @@ _PLAIN: dict[str, type[Any]] = {
     "add_gathered": AddGathered,
     "put_state": PutState,
     "load_rows": LoadRows,
+    "revise_tables": ReviseTables,
 }
 """By its name in `ShardCommand`: each command whose message has its fields. The others are written out below."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
@@ -346,6 +359,7 @@ def create_to_proto(command: CreateShard) -> pb.ShardCommand:
         placement_epoch=command.placement_epoch,
         part=command.part,
         parts=command.parts,
+        revised=command.revised,
     )
     if command.loaded is None:
         return pb.ShardCommand(create=message)
@@ -549,4 +563,5 @@ def create_from_proto(command: pb.ShardCommand) -> CreateShard:
         loaded=loaded,
         part=message.part,
         parts=message.parts,
+        revised=message.revised,
     )

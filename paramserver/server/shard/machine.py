@@ -27,6 +27,7 @@ from paramserver.server.shard.commands import (
     LoadRows,
     OpenShard,
     PinShard,
+    ReviseTables,
     SetRate,
     SetView,
     Small,
@@ -47,6 +48,7 @@ from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
 from paramserver.wire.plan import decode_plan
 from paramserver.wire.spec import Mode, ModelSpec
+from paramserver.wire.tables.limits import limits_of
 
 
 class StepOrder(Enum):
@@ -100,6 +102,8 @@ class ShardMachine:
                     return self._store(command)
                 case LoadRows():
                     return self._load_rows(command)
+                case ReviseTables():
+                    return self._revise_tables(command)
 
     def snapshot(self) -> Iterator[Payload]:
         """The chunks refer to the state's own buffers. Weights are immutable; slots are borrowed, so the next update
@@ -296,6 +300,16 @@ class ShardMachine:
             return self._answer(found, ok=False, reason=RejectReason.MALFORMED, message=str(error))
         return self._answer(found, ok=True)
 
+    def _revise_tables(self, command: ReviseTables) -> Answer:
+        found = self._find(command.model, command.generation)
+        if isinstance(found, RejectReason):
+            return Answer(model=command.model, ok=False, reason=found, message="revise tables")
+        try:
+            found.revise_tables(command.max_rows)
+        except CommandError as error:
+            return self._answer(found, ok=False, reason=RejectReason.MALFORMED, message=str(error))
+        return self._answer(found, ok=True)
+
     def _open(self, command: OpenShard) -> Answer:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
@@ -332,7 +346,7 @@ class ShardMachine:
         return self._answer(found, ok=True, changed=True)
 
     def repeated_answer(self, command: Small) -> Answer | None:
-        """The answer to a command that took effect here before. What is applied is committed, and none of these three
+        """The answer to a command that took effect here before. What is applied is committed, and none of these four
         commands is ever undone, so the answer still holds. None: it must be committed, perhaps again. Any thread may
         call this."""
         shard = self.shards.get(command.model)
@@ -345,6 +359,8 @@ class ShardMachine:
                 same = shard.info.open_epoch == command.epoch
             case SetView():
                 same = shard.info.view == command.view
+            case ReviseTables():
+                same = shard.info.create.revised and limits_of(shard.info.create.spec) == command.max_rows
             case _:
                 same = False
         return self._answer(shard, ok=True) if same else None

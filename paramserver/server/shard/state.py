@@ -319,6 +319,14 @@ class Shard:
         """Store initial rows of a table. Raises `CommandError` before any change."""
         raise CommandError("the model has no tables")
 
+    def revise_tables(self, max_rows: tuple[int, ...]) -> None:
+        """Apply a `ReviseTables`. Raises `CommandError` before any change."""
+        raise CommandError("the model has no tables")
+
+    def warnings(self, block: int) -> tuple[str, ...]:
+        """What the ranks should log after the block's latest step. Any thread may call it."""
+        return ()
+
     def open(self, epoch: int) -> None:
         """Take no more initial values. From here on digests are comparable between replicas."""
         for index, block in enumerate(self.published):

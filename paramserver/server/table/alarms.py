@@ -1,24 +1,40 @@
-"""The alarm of a table that has stopped admitting rows."""
+"""What operators and workers are told about a table that loses gradients."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from paramserver.server.rows.store import RowStore
 from paramserver.server.shard.state import Shard
-from paramserver.server.table.shard import TableShard
+
+_RAISE = "raise max_rows, in the script or with `paramserver model grow`"
 
 
-def full_tables(shards: Iterable[Shard]) -> Iterator[str]:
+def full_tables(shards: Iterable[Shard]) -> Iterable[str]:
     """One line per table that is full in one of these shards and has turned keys away."""
-    full: dict[tuple[str, str], int] = {}
-    for shard in shards:
-        if isinstance(shard, TableShard):
-            spec = shard.info.create.spec
-            for table, store in zip(spec.tables, shard.stores, strict=True):
-                if store.full and store.counters.rejected:
-                    full[spec.name, table.name] = table.max_rows
-    for (model, name), max_rows in full.items():
+    stores = ((shard.info.create.spec.name, store) for shard in shards for store in getattr(shard, "stores", ()))
+    return dict.fromkeys(_full(model, store) for model, store in stores if store.turns_keys_away)
+
+
+def warnings_of(model: str, store: RowStore) -> Iterator[str]:
+    """The warnings for workers. Their text does not depend on the step or the part, so a worker logs each once."""
+    if store.turns_keys_away:
+        yield _full(model, store)
+    if store.filter.overflowed:
         yield (
-            f"table {name!r} of model {model!r} is full (max_rows={max_rows}): training continues, but new keys keep "
-            "their initial values; use a model with a larger max_rows, or with admit_after or expire_after_steps"
+            f"table {store.spec.name!r} of model {model!r} cannot count all new keys of a step for admit_after, so "
+            f"keys get their rows late; it counts about twice max_rows={store.spec.max_rows} keys, so {_RAISE}"
         )
+    if not store.revised and store.spec.has_revised_rules:
+        yield (
+            f"table {store.spec.name!r} of model {model!r} follows the rules of an older version until all servers are "
+            "upgraded: a change of FTRL's rate scales its weights, the rows of a frozen table expire, and admit_after "
+            "admits rare keys"
+        )
+
+
+def _full(model: str, store: RowStore) -> str:
+    return (
+        f"table {store.spec.name!r} of model {model!r} is full (max_rows={store.spec.max_rows}): training continues, "
+        f"but new keys keep their initial values; {_RAISE}"
+    )

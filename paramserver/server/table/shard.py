@@ -23,6 +23,7 @@ from paramserver.server.shard.commands import LoadRows, UpdateBlock
 from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.step_state import Steps
+from paramserver.server.table.alarms import warnings_of
 from paramserver.server.table.commands import UpdateRows, decode_rows, encode_rows
 from paramserver.wire import clocks
 from paramserver.wire.checksum import block_digest
@@ -34,9 +35,12 @@ from paramserver.wire.plan import decode_plan, table_rates
 from paramserver.wire.protos import View as RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
 from paramserver.wire.tables.keys import Hashes
+from paramserver.wire.tables.limits import grown
 from paramserver.wire.tables.pages import Page
 
 _COUNT = struct.Struct("<I")
+_WARNINGS_MAX = 3
+"""Per response, whose header has a size limit."""
 
 
 def buckets_of(info: ShardInfo) -> list[range]:
@@ -71,7 +75,7 @@ class TableShard(Shard):
         scalars = first_scalars(self.info.layout, self.info.block_at(self._part))
         self.initialise(self._part, np.empty(0, FLOAT), epoch, clocks.ending(scalars, ticks))
         tables, step = zip(self.info.create.spec.tables, self._buckets, strict=True), self.published[self._part].version
-        self.stores = tuple(RowStore(table, buckets, step=step) for table, buckets in tables)
+        self.stores = tuple(RowStore(*one, step=step, revised=self.info.create.revised) for one in tables)
 
     def load_rows(self, command: LoadRows) -> None:
         tables = self.info.create.spec.tables
@@ -93,6 +97,27 @@ class TableShard(Shard):
         if epoch != self.private[self._part].initial_epoch:
             self._start_over(epoch)  # any rows are from a client that lost its lease (M3 initial-values-once)
         super().open(epoch)
+
+    # --- rules and limits
+
+    def revise_tables(self, max_rows: tuple[int, ...]) -> None:
+        create = self.info.create
+        try:
+            spec = grown(create.spec, max_rows)
+        except ValueError as error:
+            raise CommandError(str(error)) from None
+        # Any other shard stays readable for older servers.
+        if spec != create.spec or any(table.has_revised_rules for table in spec.tables):
+            for store, table in zip(self.stores, spec.tables, strict=True):
+                store.revise(table)
+            self.info = replace(self.info, create=replace(create, spec=spec, revised=True))
+
+    def warnings(self, block: int) -> tuple[str, ...]:
+        if block < self.info.layout.blocks:
+            return ()
+        return tuple(warning for store in self.stores for warning in warnings_of(self.info.create.spec.name, store))[
+            :_WARNINGS_MAX
+        ]
 
     # --- steps
 
@@ -219,7 +244,7 @@ class TableShard(Shard):
             return int(_COUNT.unpack(take(_COUNT.size))[0])
 
         tables = zip(self.info.create.spec.tables, self._buckets, strict=True)
-        self.stores = tuple(snapshots.restore(table, buckets, take) for table, buckets in tables)
+        self.stores = tuple(snapshots.restore(*one, take, revised=self.info.create.revised) for one in tables)
         pieces = [decode_rows(take(count())) for _ in range(count())]
         for piece in pieces:
             self._pieces.setdefault(self._sender(piece.contributors), {})[piece.piece] = piece

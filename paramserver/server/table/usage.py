@@ -34,6 +34,6 @@ def _states(shard: TableShard) -> Iterator[pb.TableState]:
             evicted=counters.evicted,
             rejected=counters.rejected,
             filtered=counters.filtered,
-            full=store.full and counters.rejected > 0,
+            full=store.turns_keys_away,
             other_parts=create.parts - 1,
         )

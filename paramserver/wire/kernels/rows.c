@@ -245,7 +245,7 @@ static PyObject *rows_insert(PyObject *module, PyObject *args) {
 
 /* --- optimizers: `Formula`, `Rule` and `updated` of wire/tables/optimizers.py --- */
 
-enum { SGD, ADAGRAD, ROWWISE_ADAGRAD, ADAM, FTRL };
+enum { SGD, ADAGRAD, ROWWISE_ADAGRAD, ADAM, FTRL, FTRL_ANY_RATE };
 
 typedef struct {
     int formula;
@@ -280,6 +280,13 @@ INLINE void update_row(const Rule r, Py_ssize_t dim, f32 *restrict w, const f32 
             s[dim + j] = canonical(squares);
         }
     } else {
+        if (r.formula == FTRL_ANY_RATE) {
+            INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) {
+                float linear = s[dim + j], scale = (r.epsilon + sqrtf(s[j] + r.initial)) / r.rate + r.second;
+                int moved = (w[j] != 0) & (linear != 0) & ((copysignf(r.first, linear) - linear) / scale != w[j]);
+                s[dim + j] = moved ? -(w[j] * scale + copysignf(r.first, w[j])) : linear;
+            }
+        }
         INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) {
             float squares = s[j] + g[j] * g[j], root = sqrtf(squares + r.initial);
             float linear = s[dim + j] + (g[j] - (root - sqrtf(s[j] + r.initial)) / r.rate * w[j]);
@@ -342,8 +349,8 @@ static PyObject *rows_update(PyObject *module, PyObject *args) {
     const f32 *gradients = borrow(&held, c, READ, 4 * table.dim, &n);
     f32 *before = borrow(&held, d, WRITE, 4 * table.width, &n);
     if (held.failed) return NULL;
-    const Py_ssize_t slots[] = {0, table.dim, 1, 2 * table.dim, 2 * table.dim};
-    if (r.formula < SGD || r.formula > FTRL || table.dim + slots[r.formula] > table.width)
+    const Py_ssize_t slots[] = {0, table.dim, 1, 2 * table.dim, 2 * table.dim, 2 * table.dim};
+    if (r.formula < SGD || r.formula > FTRL_ANY_RATE || table.dim + slots[r.formula] > table.width)
         return invalid("the rows have no room for this optimizer");
     if (!all_between(rows, n, -1, table.capacity)) return invalid("a row number is out of range");
     f32 *scratch = PyMem_Malloc(4 * table.dim);

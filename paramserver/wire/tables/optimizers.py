@@ -23,6 +23,8 @@ from paramserver.wire.spec import float32
 
 _LANES = 8
 """Row-wise Adagrad adds column j to partial sum j % 8, then halves the partial sums three times."""
+_FTRL_RATE_MIN = 1e-20
+"""A lower rate counts as 0, because dividing by it could overflow."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +113,8 @@ def ftrl(
 ) -> Ftrl:
     """FTRL-Proximal (McMahan et al., 2013), whose L1 penalty sets weights to exactly zero.
 
-    FTRL computes a weight from its gradients, so the first update of a row discards most of its initial value.
+    FTRL computes a weight from its gradients, so the first update of a row discards most of its random initial value.
+    Pretrained rows keep theirs. A change of the learning rate affects only later gradients.
 
     Args:
         learning_rate: The paper's alpha. A step with a rate of 0 changes no weight.
@@ -153,6 +156,9 @@ class Formula(IntEnum):
     ROWWISE_ADAGRAD = 2
     ADAM = 3
     FTRL = 4
+    """Its weights are proportional to the current rate. Only tables that are not revised use it."""
+    FTRL_ANY_RATE = 5
+    """Bit-identical to FTRL while the rate is constant."""
 
 
 class Rule(NamedTuple):
@@ -171,14 +177,16 @@ class Rule(NamedTuple):
     """For Adam, 1 - beta2. For FTRL, the L2 penalty."""
 
 
-def rule_of(optimizer: RowOptimizer, updates: int, divisor: float, learning_rate: float | None) -> Rule:
+def rule_of(
+    optimizer: RowOptimizer, updates: int, divisor: float, learning_rate: float | None, *, revised: bool = True
+) -> Rule:
     """The rule for a table that has been updated in `updates` earlier steps."""
     rate = optimizer.learning_rate if learning_rate is None else float32(learning_rate)
     if isinstance(optimizer, Ftrl):
-        if rate == 0.0:  # the formula divides by the rate
+        if rate <= (_FTRL_RATE_MIN if revised else 0.0):  # the formula divides by the rate
             return Rule(Formula.SGD, divisor, 0.0)
-        initial = optimizer.initial_accumulator_value
-        return Rule(Formula.FTRL, divisor, rate, 0.0, optimizer.beta, initial, optimizer.l1, optimizer.l2)
+        formula, initial = Formula.FTRL_ANY_RATE if revised else Formula.FTRL, optimizer.initial_accumulator_value
+        return Rule(formula, divisor, rate, 0.0, optimizer.beta, initial, optimizer.l1, optimizer.l2)
     decay = optimizer.weight_decay
     if isinstance(optimizer, Sgd):
         return Rule(Formula.SGD, divisor, rate, decay)
@@ -218,14 +226,30 @@ def updated(rule: Rule, values: Flat, gradients: Flat) -> Flat:
             columns = [weights - mean / (np.sqrt(squares) + epsilon) * rate, mean, squares]
         else:
             squares = state[:, :dim] + gradients * gradients
-            root = np.sqrt(squares + initial)
-            linear = state[:, dim:] + (gradients - (root - np.sqrt(state[:, :dim] + initial)) / rate * weights)
+            root, old_root, linear = np.sqrt(squares + initial), np.sqrt(state[:, :dim] + initial), state[:, dim:]
+            if rule.formula is Formula.FTRL_ANY_RATE:
+                # A weight that does not follow from z at this rate was computed at another rate. Deriving z from the
+                # weight again is the paper's sigma = 1 / eta(t) - 1 / eta(t - 1), without storing the old rate.
+                scale = (epsilon + old_root) / rate + second
+                moved = (weights != 0) & (linear != 0) & ((np.copysign(first, linear) - linear) / scale != weights)
+                linear = np.where(moved, -(weights * scale + np.copysign(first, weights)), linear)
+            linear = linear + (gradients - (root - old_root) / rate * weights)
             weights = (np.copysign(first, linear) - linear) / ((epsilon + root) / rate + second)
             weights[np.abs(linear) <= first] = 0.0
             columns = [weights, squares, linear]
         result = np.concatenate(columns, axis=1)
         canonicalise(result.reshape(-1))
     return result
+
+
+def pretrained(optimizer: RowOptimizer, weights: Flat) -> Flat:
+    """The rows to store for pretrained weights. FTRL gets the state that yields them, or it would discard them."""
+    if not isinstance(optimizer, Ftrl):
+        return weights
+    rate = optimizer.learning_rate if optimizer.learning_rate > _FTRL_RATE_MIN else 1.0
+    scale = (optimizer.beta + math.sqrt(optimizer.initial_accumulator_value)) / rate + optimizer.l2
+    linear = -(weights * scale + np.sign(weights) * optimizer.l1)
+    return np.concatenate([weights, np.zeros_like(weights), linear], axis=1, dtype=FLOAT)
 
 
 def _row_sums(squares: Flat) -> Flat:

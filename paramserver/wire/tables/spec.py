@@ -19,7 +19,7 @@ import xxhash
 from paramserver.wire.errors import Problem
 from paramserver.wire.listing import either
 from paramserver.wire.spec import float32, name_problems
-from paramserver.wire.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer, row_optimizer, slot_columns
+from paramserver.wire.tables.optimizers import ROW_OPTIMIZERS, Ftrl, RowOptimizer, row_optimizer, slot_columns
 
 DIM_MAX = 16_384
 ROWS_MAX = 1 << 30
@@ -32,7 +32,7 @@ ADMIT_AFTER_MAX = 255
 EXPIRE_AFTER_MAX = 1 << 48
 SEED_MAX = (1 << 64) - 1
 COUNTERS_PER_BLOCK = 64
-"""The admission filter counts a key in one block of one-byte counters."""
+"""The admission filter counts a key in one block of this many bytes."""
 
 
 @dataclass(frozen=True)
@@ -115,6 +115,16 @@ class TableSpec:
         """Whether a key must occur several times before it gets a row."""
         return self.admit_after > 1
 
+    @property
+    def has_revised_rules(self) -> bool:
+        """Whether the table uses FTRL, admission or expiry, whose rules differ between server versions."""
+        return self.counted or bool(self.expire_after_steps) or isinstance(self.optimizer, Ftrl)
+
+    @property
+    def filter_blocks(self) -> int:
+        """The number of blocks of the whole admission filter."""
+        return self.buckets * self.bucket_blocks
+
     @cached_property
     def bucket_rows(self) -> int:
         """The row limit of each bucket: its share of `max_rows`, plus six standard deviations of that share."""
@@ -156,14 +166,18 @@ def described(
     """The spec for the arguments of `paramserver.table`, not yet validated."""
     max_rows = _integer(max_rows)
     if buckets is None:
-        wanted = max_rows // BUCKET_ROWS_MIN if type(max_rows) is int else 1
-        buckets = 1 << (min(max(wanted, 1), BUCKETS_MAX).bit_length() - 1)
+        buckets = default_buckets(max_rows) if type(max_rows) is int else 1
     if isinstance(init_scale, numbers.Real) and not isinstance(init_scale, bool):
         init_scale = float32(float(init_scale))
     expiry = 0 if expire_after_steps is None else _integer(expire_after_steps)
     return TableSpec(
         _integer(dim), optimizer, max_rows, _integer(admit_after), expiry, init_scale, _integer(seed), _integer(buckets)
     )
+
+
+def default_buckets(max_rows: int) -> int:
+    """The largest power of two that leaves each bucket `BUCKET_ROWS_MIN` rows."""
+    return 1 << (min(max(max_rows // BUCKET_ROWS_MIN, 1), BUCKETS_MAX).bit_length() - 1)
 
 
 def _integer(value: Any) -> Any:

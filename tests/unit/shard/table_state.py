@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver.server.shard.commands import LoadRows
+from paramserver.server.shard.commands import LoadRows, ReviseTables
 from paramserver.wire.checksum import crc32c
 from paramserver.wire.frames import PushFrame
 from paramserver.wire.optimizers import sgd
@@ -19,7 +19,7 @@ from paramserver.wire.tables.batches import summed
 from paramserver.wire.tables.keys import distinct, hashed
 from paramserver.wire.tables.pages import Page
 from paramserver.wire.tables.spec import TableSpec
-from tests.unit.shard.kit import EPOCH, MODEL, Log, Node, Rank, model_spec, opening_commands
+from tests.unit.shard.kit import EPOCH, MODEL, Log, Node, Rank, as_entry, model_spec, opening_commands
 
 COMPAT = Path(__file__).resolve().parents[2] / "compat"
 TABLE = TableSpec(64, sgd(1.0), max_rows=100, init_scale=0.0, buckets=2).named("ids")
@@ -79,8 +79,17 @@ def stored() -> Node:
     return node
 
 
+def revised() -> Node:
+    """The same state, after `max_rows` was raised to 200."""
+    node = Node(Log())
+    node.machine.restore(iter([memoryview((COMPAT / "shard-6.snapshot").read_bytes())]))
+    node.machine.apply(as_entry(ReviseTables(model=MODEL, generation=1, max_rows=(200,))))
+    return node
+
+
 if __name__ == "__main__":
     made = stored()
     payloads = [bytes(entry.payload) for entry in made.log.committed]
     (COMPAT / "shard-6.commands").write_bytes(b"".join(len(one).to_bytes(4, "little") + one for one in payloads))
     (COMPAT / "shard-6.snapshot").write_bytes(b"".join(map(bytes, made.machine.snapshot())))
+    (COMPAT / "shard-8.snapshot").write_bytes(b"".join(map(bytes, revised().machine.snapshot())))

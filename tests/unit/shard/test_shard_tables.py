@@ -10,7 +10,7 @@ import pytest
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.server.rows import frozen
 from paramserver.server.shard import streams
-from paramserver.server.shard.commands import HoldShard, PinShard, SetRate, SetView, UnpinShard, encode
+from paramserver.server.shard.commands import HoldShard, PinShard, ReviseTables, SetRate, SetView, UnpinShard, encode
 from paramserver.server.shard.kinds import decode
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
@@ -29,6 +29,7 @@ from tests.unit.shard.table_state import (
     load_command,
     opened_log,
     push,
+    revised,
     row_frames,
     values,
 )
@@ -212,3 +213,18 @@ def test_the_stored_commands_and_snapshot_give_the_same_state():
         assert values(node) == {-2}
     assert snapshot.startswith(b"PSSHARD\x06")
     assert bytes(next(ShardMachine(GROUP).snapshot())).startswith(b"PSSHARD\x03")
+
+
+def test_revised_tables_have_their_own_snapshot_format():
+    node, snapshot = Node(Log()), (COMPAT / "shard-8.snapshot").read_bytes()
+    node.machine.restore(iter([memoryview(snapshot)]))
+    assert snapshot.startswith(b"PSSHARD\x08")
+    assert [(store.spec.max_rows, store.revised) for store in node.machine.shards[MODEL].stores] == [(200, True)]
+    assert values(node, [99]) == values(revised(), [99]) == {5}
+
+
+@pytest.mark.parametrize(("max_rows", "ok"), [((100,), True), ((5,), True), ((), False), ((2**40,), False)])
+def test_a_revision_that_changes_nothing_keeps_the_older_format(max_rows, ok):
+    node = leading()
+    assert node.machine.apply(as_entry(ReviseTables(**OF_MODEL, max_rows=max_rows))).ok == ok
+    assert bytes(next(node.machine.snapshot())).startswith(b"PSSHARD\x06")

@@ -14,6 +14,7 @@ from typing import Protocol
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import (
     ClaimInitialization,
+    Command,
     CreateModel,
     DeleteModel,
     LoadModel,
@@ -31,11 +32,12 @@ from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
 from paramserver.server.catalogue.state import Model, ModelId, SessionId
-from paramserver.server.known_answers import DISCARD, PARTS, needed
-from paramserver.server.shard.commands import Loaded, OpenShard
+from paramserver.server.known_answers import DISCARD, PARTS, REVISED_TABLES, needed
+from paramserver.server.shard.commands import Loaded, OpenShard, ReviseTables
 from paramserver.wire.errors import Reason, Refusal, refuse_problems
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import ModelSpec
+from paramserver.wire.tables.limits import grown, limits_of, with_limits_of
 from paramserver.wire.versions import whole_name
 
 LOADING_RETRY_MS = 200
@@ -60,6 +62,8 @@ class LifecycleHost(ClientRequests, Protocol):
 
     def held(self, model: ModelId) -> bytes: ...
 
+    async def commit(self, command: Command) -> Answer: ...
+
     async def survey(self) -> Survey: ...
 
     def holder(self, session: SessionId) -> str: ...
@@ -79,6 +83,7 @@ class Lifecycle:
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
         spec = replace(spec, name=self._machine.known_as(spec.name))
+        spec = await self._grow_existing(caller, spec)
         existing = self._machine.named(spec.name)
         if existing is not None and existing.spec != spec:
             raise mismatch(existing.spec, spec)
@@ -103,6 +108,7 @@ class Lifecycle:
             raise Refusal(Reason.INVALID, problems)
         spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
+        spec = await self._grow_existing(caller, spec)
         await self._check_memory(spec)
         try:
             answer = await self._commit_spec(caller, LoadModel(spec, loaded))
@@ -148,6 +154,26 @@ class Lifecycle:
                 hint="stop its workers or wait for their leases to expire, or pass --force (force=True)",
             ) from None
         await reconciler.until_gone(model)
+
+    async def _grow_existing(self, caller: Caller, spec: ModelSpec) -> ModelSpec:
+        """If an open model of that name differs only in its row limits, raise those that are lower than in `spec`, and
+        return that model's spec. Otherwise return `spec`."""
+        found = self._machine.named(spec.name) if spec.tables else None
+        if found is None or not found.open or with_limits_of(found.spec, spec) != found.spec:
+            return spec
+        wanted = grown(found.spec, limits_of(spec))
+        if wanted != found.spec and not self._leader.answered(caller):
+            if lacking := listed((f"node {node}" for node in self._leader.lacking(REVISED_TABLES)), ", "):
+                hint = f"upgrade or start {lacking} with this server's version to raise max_rows"
+                raise mismatch(found.spec, wanted, hint)
+            await self._check_memory(wanted)
+            await self._leader.commit(
+                ReviseTables(model=found.model, generation=found.generation, max_rows=limits_of(wanted))
+            )
+            await self._leader.require_leadership().reconciler.everywhere(
+                found.model, lambda group: group.max_rows == limits_of(self._leader.describe(model=found.model).spec)
+            )
+        return self._leader.describe(model=found.model).spec
 
     def _check_all_nodes_know(self, spec: ModelSpec) -> None:
         """While servers are upgraded one by one, an older one could not read the command that creates this model: its

@@ -10,7 +10,7 @@ from paramserver.wire.spec import ModelSpec, TensorSpec
 from paramserver.wire.tables.spec import TableSpec
 
 
-def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
+def mismatch(existing: ModelSpec, asked: ModelSpec, hint: str = "") -> Refusal:
     """Both specs, as far as they differ."""
     differences = [
         (field, _shown(here), _shown(there))
@@ -45,7 +45,7 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
         field=differences[0][0] if differences else "spec",
         expected=expected,
         received=received,
-        hint="open the model with its original spec, or use another name",
+        hint=hint or "open the model with its original spec, or use another name",
     )
 
 

@@ -1,0 +1,176 @@
+"""Full tables, raising `max_rows`, dropped initial rows, and the revised rules during an upgrade, on real servers."""
+
+import json
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver import errors
+from paramserver.admin import status
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.processes import Child
+from tests.process.small import SMALL
+from tests.process.test_process_upgrade import CALM
+
+RELEASE = Path(__file__).parents[1] / "compat" / "release-652e0370.tar.xz"
+FLAGS = (*SMALL.flags, *CALM)
+KEYS = np.arange(300)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, options=ServerOptions(flags=FLAGS)) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster):
+    with paramserver.connect(cluster.endpoints, timeout=100) as connected:
+        yield connected
+
+
+def tables(max_rows, optimizer=None, **options):
+    optimizer = optimizer or paramserver.sgd(1.0)
+    return {"ids": paramserver.table(1, optimizer, **{"max_rows": max_rows, "init_scale": 0.0, **options})}
+
+
+def step(model, keys=KEYS, gradient=1.0, **options):
+    """Returns the rows of the keys after the step."""
+    model.push(rows={"ids": (keys, np.full((len(keys), 1), gradient, np.float32))}, **options).result()
+    return model.tables["ids"].lookup(keys)[:, 0]
+
+
+@pytest.mark.parametrize("options", [{}, {"mode": paramserver.asp()}], ids=["synchronous", "asynchronous"])
+def test_a_full_table_warns_once_and_grows_when_it_is_opened_with_more_rows(client, caplog, options):
+    name = f"full-{len(options)}"
+    with client.model(name, tables=tables(100), rank=0, **options) as model:
+        step(model)
+        assert np.count_nonzero(step(model)) == 100
+    for max_rows in (100_000, 100):
+        client.model(name, tables=tables(max_rows), **options).close()
+    with client.model(name, tables=tables(100), rank=0, **options) as model:
+        assert (model.step, model.spec.tables[0].max_rows) == (2, 100_000)
+        assert sorted(step(model)) == [-3] * 100 + [-1] * 200
+    assert caplog.text.count(f"table 'ids' of model '{name}' is full (max_rows=100)") == 1
+    with pytest.raises(errors.SpecMismatch, match="admit_after"):
+        client.model(name, tables=tables(200_000, admit_after=2), **options)
+    assert client.describe(name).spec.tables[0].max_rows == 100_000
+
+
+def test_a_table_that_is_full_only_within_a_step_warns(client, caplog):
+    with client.model("expiring", tables=tables(100, expire_after_steps=1), rank=0) as model:
+        step(model, KEYS[:90])
+        step(model, KEYS[100:200])
+    assert "'expiring' is full" in caplog.text
+
+
+def test_a_table_grows_while_it_trains_and_when_it_is_loaded(cluster, client, tmp_path):
+    twice = KEYS.repeat(2)
+    with client.model("growing", tables=tables(100, admit_after=2), rank=0) as model:
+        small = step(model, twice)
+        path = model.save(tmp_path / "small.npz").path
+        grown = cluster.command("model", "grow", "growing", "--max-rows", "ids=50000", "--json")
+        assert json.loads(grown.stdout)["max_rows"] == {"ids": 50_000}
+        large = step(model, twice)
+        assert np.array_equal(large, small - 2)
+        client.load(model.save(tmp_path / "large.npz").path, name="copy")
+    assert np.array_equal(client.model("copy").tables["ids"].lookup(twice)[:, 0], large)
+    client.load(path)
+    assert cluster.command("model", "load", path, "--name", "new", "--max-rows", "ids=70000").returncode == 0
+    client.load(path, name="copy", max_rows={"ids": 60_000})
+    for name, max_rows, buckets in (("growing", 50_000, 1), ("new", 70_000, 4), ("copy", 60_000, 1)):
+        with client.model(name, rank=0) as model:
+            assert (model.spec.tables[0].max_rows, model.spec.tables[0].buckets) == (max_rows, buckets)
+            assert np.array_equal(step(model, twice), large)
+
+
+def test_invalid_limits_and_a_save_that_is_overtaken_are_rejected(cluster, client, tmp_path):
+    client.model("limits", tables={"ids": paramserver.table(4096, paramserver.sgd(1.0), max_rows=100)}).close()
+    for max_rows, words in (
+        ({"ids": 99}, "current limit, 100"),
+        ({"ids": "many"}, "expected an integer"),
+        ({"other": 200}, "no table 'other'"),
+        (200, "expected a mapping"),
+        ({"ids": 2**30}, "does not fit in memory"),
+    ):
+        with pytest.raises(errors.InvalidArgument, match=words):
+            client.grow("limits", max_rows)
+    assert "TABLE=ROWS" in cluster.command("model", "grow", "limits", "--max-rows", "200").stderr
+    saver, before = client._saver(), client.describe("limits")
+    saver.directory = tmp_path
+    client.grow("limits", {"ids": 200})
+    with pytest.raises(errors.FailedPrecondition, match="raised during the save"):
+        client._calls.start(saver.run_model(before, None, lambda *_: None), None, "save", saver.why).result()
+
+
+def test_initial_rows_that_lose_a_race_are_reported(client, caplog):
+    spec, rows = tables(1000, init_scale=0.01), {"ids": (KEYS, np.ones((300, 1), np.float32))}
+    with client.model("race", tables=spec, rank=0) as first:
+        for given in (rows, {"ids": lambda: [rows["ids"]]}):
+            with pytest.raises(errors.FailedPrecondition, match="table 'ids' of model 'race' lacks initial_rows"):
+                client.model("race", tables=spec, initial_rows=given)
+        step(first, KEYS[:250])
+    with client.model("restarted", tables=spec, rank=0, initial_rows=rows) as model:
+        client.model("restarted", tables=spec, initial_rows=rows)
+        step(model, gradient=0.5)
+    client.model("restarted", tables=spec, initial_rows=rows)
+    assert not caplog.text
+    client.model("race", tables=spec, initial_rows=rows)
+    assert "lacks initial_rows" in caplog.text
+
+
+def test_pretrained_rows_survive_ftrl_a_schedule_and_a_pause(client, caplog):
+    spec, rows = tables(1000, paramserver.ftrl(0.5, l1=0.1), expire_after_steps=2), np.full((300, 1), 3, np.float32)
+    with client.model("kept", tables=spec, rank=0, initial_rows={"ids": (KEYS, rows)}) as model:
+        for _ in range(3):
+            model.push(rows={}, partial=True).result()
+        for rate in (0.5, 0.001):
+            np.testing.assert_allclose(step(model, gradient=0.0, table_rates={"ids": rate}), 3, rtol=1e-5)
+    assert "has initial rows and expire_after_steps=2" in caplog.text
+
+
+@pytest.mark.timeout(300)
+def test_tables_are_revised_once_all_servers_are_upgraded(tmp_path, caplog):
+    with tarfile.open(RELEASE) as stored:
+        stored.extractall(tmp_path / "release", filter="data")
+    older = ServerOptions(flags=FLAGS, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    options = {"admit_after": 2, "expire_after_steps": 5, "buckets": 8}
+    spec, larger = (tables(max_rows, paramserver.ftrl(1.0), **options) for max_rows in (1000, 2000))
+
+    def upgrade(node):
+        assert cluster.command("health", "--wait", "60", "--without", str(node)).returncode == 0
+        replaced = cluster.servers[node]
+        assert replaced.terminate(60) == 0
+        cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
+        cluster.start_server(node)
+
+    def halving(model):
+        """By how much the weights change when the rate is halved."""
+        before = step(model, KEYS.repeat(2), table_rates={"ids": 1.0})
+        return set((step(model, KEYS.repeat(2), 0.0, table_rates={"ids": 0.5}) / before).round(3).tolist())
+
+    def replicas_agree():
+        groups = [group for node in status.reached(cluster.statuses(blocks=True)) for group in node.groups if group.group]
+        states = {(group.group, group.applied_index, group.blocks) for group in groups}
+        return (len(groups) == 3 * len(states) and all(group.blocks for group in groups)) or None
+
+    with Cluster(folder=tmp_path / "cluster", options=older) as cluster:
+        with paramserver.connect(cluster.endpoints, timeout=100) as client:
+            with client.model("upgraded", tables=spec, rank=0) as model:
+                for node in (1, 2):
+                    upgrade(node)
+                    assert halving(model) == {0.5}
+                with pytest.raises(errors.SpecMismatch, match="max_rows"):
+                    client.grow("upgraded", {"ids": 2000})
+                cluster.wait_for(replicas_agree, "equal replicas")
+                assert "follows the rules of an older version" in caplog.text
+                upgrade(3)
+            assert cluster.command("health", "--wait", "60").returncode == 0
+            with client.model("upgraded", tables=larger, rank=0) as model:
+                assert halving(model) == {1.0}
+                cluster.wait_for(replicas_agree, "equal replicas")
+                cluster.kill(1)
+                assert halving(model) == {1.0}
