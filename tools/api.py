@@ -53,6 +53,7 @@ def _torch() -> ModuleType:
     before = dict(sys.modules)
     stand_in = MagicMock()
     stand_in.optim.Optimizer = stand_in.nn.Module = stand_in.autograd.Function = object
+    stand_in.nn.Embedding = stand_in.nn.EmbeddingBag = object
     stand_in._disable_dynamo = lambda function: function
     stand_in.no_grad = lambda: lambda function: function
     try:

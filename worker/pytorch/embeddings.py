@@ -21,7 +21,7 @@ from paramserver.wire.layout import Flat
 from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import sgd
 from paramserver.wire.tables.batches import Batch
-from paramserver.wire.tables.keys import HASH, Distinct, Hashes, distinct, hashed
+from paramserver.wire.tables.keys import HASH, Distinct, Hashes, distinct, hashed, initial_rows
 from paramserver.wire.tables.optimizers import RowOptimizer
 from paramserver.wire.tables.spec import ADMIT_AFTER_MAX, TableSpec
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -37,6 +37,11 @@ _NOT_COPIED = (
     "a pickled or copied module does not contain the rows of its embedding tables; save them with "
     "optimizer.model.save(path), and connect a copy with paramserver.torch.attach_tables"
 )
+_NOT_INITIALIZED = (
+    "skip it with isinstance(module, paramserver.torch.Embedding) or EmbeddingBag, and pass init_scale= or use "
+    "from_pretrained()"
+)
+_MOCK_VALUE = 0.375
 _UNWRAPPED = ("", "_orig_mod", "_checkpoint_wrapped_module")
 
 Counts: TypeAlias = npt.NDArray[np.int64]
@@ -51,6 +56,9 @@ class TableModule(torch.nn.Module):
     """What `Embedding` and `EmbeddingBag` share."""
 
     touched: torch.nn.Parameter
+    num_embeddings: Any
+    embedding_dim: int
+    padding_idx: int | None
 
     def __init__(
         self,
@@ -62,7 +70,7 @@ class TableModule(torch.nn.Module):
         place: Mapping[str, Any],
         options: Mapping[str, Any],
     ) -> None:
-        super().__init__()
+        torch.nn.Module.__init__(self)  # the next base class would allocate all rows
         if max_norm is not None:
             raise InvalidArgument(
                 "max_norm is not supported, because a lookup cannot change a table", "normalize the output instead"
@@ -77,9 +85,12 @@ class TableModule(torch.nn.Module):
             if not -num_embeddings <= padding_idx < num_embeddings:
                 raise InvalidArgument(f"padding_idx {padding_idx} is not within num_embeddings {num_embeddings}")
             padding_idx %= num_embeddings
-        self.padding_idx = padding_idx
+        self.padding_idx, self.max_norm, self.sparse = padding_idx, None, True
         if weight is not None and tuple(weight.shape) != (num_embeddings, embedding_dim):
             raise InvalidArgument(f"_weight: expected shape {num_embeddings, embedding_dim}, received {weight.shape}")
+        if weight is not None and padding_idx is not None and self._expires and weight[padding_idx].any():
+            cause = f"the pretrained row of padding_idx {padding_idx} would expire, because it is never updated"
+            raise InvalidArgument(cause, "set that row to zero, or omit expire_after_steps")
         self._pretrained = None if weight is None else weight.detach()
         like = place if weight is None else {"device": weight.device, "dtype": weight.dtype}
         self.touched = torch.nn.Parameter(torch.empty((0, embedding_dim), **like))
@@ -87,17 +98,30 @@ class TableModule(torch.nn.Module):
 
     def _reset(self) -> None:
         self._read: Read | None = None
+        self._unstored_padding: Flat | None = None
+        """What the padding key reads as if it has no row, or None if its row is always zeros."""
         self._notify: Callable[[], None] | None = None
         """Tells the optimizer that trains the table about a new gradient."""
         self._hashes: Hashes = np.empty(0, HASH)
         """The key of each row of `touched.grad`."""
         self._counts: Counts = np.empty(0, np.int64)
         self._grad_version = 0
+        self._placeholder_version = self.touched._version
         _modules.add(self)
 
     def _spec(self, optimizer: RowOptimizer) -> TableSpec:
         """Return the description of the table with this optimizer. Raises InvalidArgument."""
         return table(self.embedding_dim, optimizer, **self._options)
+
+    @property
+    def _expires(self) -> bool:
+        return bool(self._options.get("expire_after_steps"))
+
+    def _connect(self, read: Read, spec: TableSpec) -> None:
+        """The table decides what the padding row is, so training and serving agree however the module was built."""
+        self._read, self._unstored_padding = read, None
+        if self.padding_idx is not None and not spec.expire_after_steps:
+            self._unstored_padding = initial_rows(spec, hashed(np.array([self.padding_idx])))[0]
 
     # --- the forward and backward pass
 
@@ -120,7 +144,8 @@ class TableModule(torch.nn.Module):
         rows, padding = self._read(found), None
         if self.padding_idx is not None:
             padding = next(iter(np.flatnonzero(found.hashes == hashed(np.array([self.padding_idx]))).tolist()), None)
-        if padding is not None and self._pretrained is None:
+        unstored = self._unstored_padding
+        if padding is not None and (unstored is None or np.array_equal(rows[padding], unstored)):
             rows[padding] = 0
         values = torch.from_numpy(rows).to(self.touched.device, self.touched.dtype)
         if self._notify is not None and self.touched.requires_grad and torch.is_grad_enabled():
@@ -160,8 +185,20 @@ class TableModule(torch.nn.Module):
     def _batch(self) -> Batch | None:
         if (gradient := self._gradient()) is None:
             return None
-        counts = np.minimum(self._counts, ADMIT_AFTER_MAX).astype(np.uint8) if self._counted else None
-        return Batch(self._hashes, gradient.detach().to("cpu", torch.float32).contiguous().numpy(), counts)
+        hashes, counts, rows = (
+            self._hashes,
+            self._counts,
+            gradient.detach().to("cpu", torch.float32).contiguous().numpy(),
+        )
+        if self.padding_idx is not None and self._expires:  # a zero gradient keeps its row from expiring
+            padding = hashed(np.array([self.padding_idx]))
+            at = hashes.searchsorted(padding)
+            hashes, counts, rows = (
+                np.insert(hashes, at, padding),
+                np.insert(counts, at, 1),
+                np.insert(rows, at, 0, axis=0),
+            )
+        return Batch(hashes, rows, np.minimum(counts, ADMIT_AFTER_MAX).astype(np.uint8) if self._counted else None)
 
     # --- what PyTorch expects of a module
 
@@ -169,6 +206,30 @@ class TableModule(torch.nn.Module):
         if name == "weight":
             raise AttributeError(_NO_WEIGHT)
         return super().__getattr__(name)
+
+    def apply(self, fn: Callable[[torch.nn.Module], None]) -> Self:
+        """Call `fn` with this module. Raises InvalidArgument if it initializes `weight`, which would have no effect."""
+        trained = self.touched.requires_grad
+        mock = torch.nn.Parameter(torch.full((2, self.embedding_dim), _MOCK_VALUE), trained)
+        self.__dict__["weight"] = mock
+        try:
+            fn(self)
+        finally:
+            self.__dict__.pop("weight", None)
+            if not bool((mock == _MOCK_VALUE).all()):
+                cause = f"apply() cannot initialize {self!r}, whose rows are on the servers"
+                raise InvalidArgument(cause, _NOT_INITIALIZED)
+        if mock.requires_grad != trained:
+            self.requires_grad_(mock.requires_grad)
+        return self
+
+    def _warn_if_initialized(self, name: str) -> None:
+        if self.touched._version != self._placeholder_version and not len(self.touched):
+            warnings.warn(
+                f"the parameter of table {name!r} was initialized, but it is only a placeholder, so the rows are "
+                "unchanged; pass init_scale= or use from_pretrained()",
+                stacklevel=1,
+            )
 
     def register_parameter(self, name: str, param: torch.nn.Parameter | None) -> None:
         """Raises InvalidArgument for `weight`, because a table cannot be tied to a tensor."""
@@ -242,7 +303,7 @@ class _Rows(torch.autograd.Function):
         return None, None, None
 
 
-class Embedding(TableModule):
+class Embedding(TableModule, torch.nn.Embedding):
     """A replacement for `torch.nn.Embedding` whose rows are an embedding table on the servers.
 
     `DistributedOptimizer` finds it in the module and names the table after its path, such as `"users"`. It has no
@@ -270,7 +331,7 @@ class Embedding(TableModule):
             num_embeddings: None accepts every int64 as a key. With a number, other keys than 0 to that number minus 1
                 raise `IndexError`, and it is the default of `max_rows`.
             embedding_dim: The number of values in a row.
-            padding_idx: A key whose row is zeros and is never updated.
+            padding_idx: A key whose row is never updated. It is zeros unless it is pretrained, and takes one row.
             max_norm: Not supported.
             sparse: Ignored. An optimizer always updates only the rows that have a gradient.
             **table: `max_rows`, `optimizer`, `admit_after`, `expire_after_steps`, `init_scale`, `seed` and `buckets`,
@@ -281,7 +342,7 @@ class Embedding(TableModule):
         """
         place = {"device": device, "dtype": dtype}
         super().__init__(num_embeddings, embedding_dim, padding_idx, max_norm, _weight, place, table)
-        self.scale_grad_by_freq = scale_grad_by_freq
+        self.norm_type, self.scale_grad_by_freq = norm_type, scale_grad_by_freq
         self.requires_grad_(not _freeze)
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:  # noqa: A002
@@ -296,7 +357,7 @@ class Embedding(TableModule):
         return torch.nn.functional.embedding(positions, rows, padding, scale_grad_by_freq=self.scale_grad_by_freq)
 
 
-class EmbeddingBag(TableModule):
+class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):
     """A replacement for `torch.nn.EmbeddingBag` whose rows are an embedding table on the servers."""
 
     def __init__(
@@ -327,6 +388,7 @@ class EmbeddingBag(TableModule):
         place = {"device": device, "dtype": dtype}
         super().__init__(num_embeddings, embedding_dim, padding_idx, max_norm, _weight, place, table)
         self.mode, self.include_last_offset = mode, include_last_offset
+        self.norm_type, self.scale_grad_by_freq = norm_type, False
 
     def forward(
         self,
@@ -388,7 +450,7 @@ def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
             known = listed((f"{other!r} of width {tables[other].spec.dim}" for other in tables), ", ") or "none"
             raise InvalidArgument(f"there is no table {name!r} of width {one.embedding_dim}", f"the tables are {known}")
     for name, one in found.items():
-        one._read = tables[name].lookup
+        one._connect(tables[name].lookup, tables[name].spec)
 
 
 def check_free(name: str, module: TableModule) -> None:

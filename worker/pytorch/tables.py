@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,6 +19,7 @@ from paramserver.wire.tables.batches import Batch
 from paramserver.wire.tables.keys import Distinct
 from paramserver.wire.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer
 from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.embeddings import check_free, tables_in
 from paramserver.worker.pytorch.hyperparameters import Hyperparameters
@@ -39,6 +41,7 @@ class ModuleTables:
         self._first_rates: dict[str, float] = {}
         for name, module in self._modules.items():
             check_free(name, module)
+            module._warn_if_initialized(name)
             self.specs[name] = module._spec(self._choose_optimizer(name, optimizer))
 
     def _choose_optimizer(self, name: str, optimizer: Any) -> RowOptimizer:
@@ -71,12 +74,16 @@ class ModuleTables:
             if (own := specs.get(table.name)) is not None:
                 rate = table.optimizer.learning_rate
                 specs[table.name] = replace(own, optimizer=replace(own.optimizer, learning_rate=rate))
-        rows = {
+        rows: dict[str, Any] = {
             name: (np.arange(len(module._pretrained)), module._pretrained.to("cpu", torch.float32).numpy())
             for name, module in self._modules.items()
             if sends and module._pretrained is not None
         }
-        return {"tables": specs, "initial_rows": ({**rows, **(given or {})} or None) if sends else None}
+        rows |= given or {}
+        for name, module in self._modules.items():
+            if sends and module.padding_idx is not None and module._pretrained is None:
+                rows[name] = _with_zero_row(specs[name].named(name), rows.get(name), module.padding_idx)
+        return {"tables": specs, "initial_rows": (rows or None) if sends else None}
 
     def attach(
         self, read: Callable[[str, Distinct], Flat], notify: Callable[[str, torch.Tensor], None]
@@ -85,7 +92,8 @@ class ModuleTables:
         attached = contextlib.ExitStack()
         for name, module in self._modules.items():
             placeholder, trained = module.touched, module.touched.requires_grad
-            module._read, module._notify = partial(read, name), partial(notify, name, placeholder)
+            module._connect(partial(read, name), self.specs[name].named(name))
+            module._notify = partial(notify, name, placeholder)
             placeholder.grad = None
             attached.callback(module.__dict__.update, _read=None, _notify=None)
             attached.callback(placeholder.requires_grad_().register_hook(partial(_reject_use, name)).remove)
@@ -128,6 +136,15 @@ class ModuleTables:
                     "was it part of the loss? unused='zeros' leaves it unchanged",
                 )
         return found
+
+
+def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
+    """Initial rows that end with the padding row, so that lookups and exports have the zeros that training uses."""
+    zeros = np.array([key]), np.zeros((1, spec.dim), np.float32)
+    if given is None:
+        return zeros
+    given = with_files_opened({spec.name: given}, [spec])[spec.name]
+    return lambda: itertools.chain(given() if callable(given) else [given], [zeros])
 
 
 def _for_rows(name: str, optimizer: OptimizerSpec) -> RowOptimizer:

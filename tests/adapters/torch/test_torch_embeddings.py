@@ -300,6 +300,7 @@ def test_what_cannot_work_is_rejected_by_name(client):
     for message, attempt in {
         "max_norm": lambda: Embedding(10, 2, max_norm=1.0),
         "scale_grad_by_freq": lambda: EmbeddingBag(10, 2, scale_grad_by_freq=True),
+        "would expire": lambda: Net(True, padding_idx=0, expire_after_steps=5),
         "max_rows is missing": lambda: EmbeddingBag(None, 2),
         "no weight matrix": lambda: setattr(net.ids, "weight", net.head.weight),
         "SGD with momentum": lambda: distributed(client, torch.optim.SGD(net.parameters(), 0.1, 0.9), net),
@@ -319,3 +320,79 @@ def test_what_cannot_work_is_rejected_by_name(client):
         nn.init.normal_(net.ids.weight)
     with pytest.raises(RuntimeError, match=r"ids\.weight cannot be loaded"):
         net.load_state_dict(Net(False).state_dict(), strict=False)
+
+
+def test_a_schedule_does_not_shrink_an_ftrl_table(client):
+    net = nn.ModuleDict({"ids": Embedding(1, 1, optimizer=paramserver.ftrl(1.0))})
+    with distributed(client, sgd(net), net) as optimizer:
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1.0, 0.1 ** (step - 30)))
+        for _ in range(34):
+            optimizer.zero_grad()
+            (net["ids"](ALL[:1]) - 3).square().sum().backward()
+            optimizer.step()
+            scheduler.step()
+        assert net["ids"](ALL[:1]).item() == pytest.approx(3, abs=0.05)
+
+
+def test_a_frozen_table_does_not_expire(client):
+    net = Net(True, expire_after_steps=2)
+    net.ids.requires_grad_(False)
+    with distributed(client, sgd(net), net) as optimizer:
+        for step in range(4):
+            usual(net, optimizer, step)
+        assert torch.equal(net.ids(ALL), Net(False).ids.weight)
+
+
+@pytest.mark.parametrize("start", ["random", "expiring", "initial_rows", "pretrained"])
+def test_the_padding_row_is_the_same_in_training_and_serving(client, start):
+    def plain(**options):
+        return nn.ModuleDict({"ids": Embedding(ROWS, DIM, padding_idx=3, **options)})
+
+    rows = torch.ones(ROWS, DIM)
+    net = plain(expire_after_steps=2) if start == "expiring" else plain()
+    if start == "pretrained":
+        net["ids"] = Embedding.from_pretrained(rows, freeze=False, padding_idx=3)
+    options = {"initial_rows": {"ids": (ALL, rows)}} if start == "initial_rows" else {}
+    with distributed(client, sgd(net), net, **options) as optimizer:
+        for _ in range(4):
+            optimizer.zero_grad()
+            net["ids"](ALL).sum().backward()
+            optimizer.step()
+        attach_tables(serving := plain(), optimizer.model.tables)
+        trained = net["ids"](ALL).detach()
+        assert trained[3].tolist() == [float(start == "pretrained")] * DIM
+        assert torch.equal(serving["ids"](ALL), trained)
+        assert torch.equal(optimizer.model.tables["ids"].lookup(ALL), trained)
+
+
+def test_a_padding_key_without_a_row_is_served_as_zeros(client):
+    model = client.model(next(NAMES), tables={"ids": paramserver.table(DIM, paramserver.sgd(0.1), max_rows=ROWS)})
+    attach_tables(net := nn.ModuleDict({"ids": Embedding(ROWS, DIM, padding_idx=3)}), model.tables)
+    assert net["ids"](ALL).any(dim=1).tolist() == [key != 3 for key in range(ROWS)]
+
+
+@pytest.mark.parametrize("bag", [False, True])
+def test_an_initialization_of_a_table_is_reported(client, bag):
+    def by_class(module):
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+            module.weight.data.normal_()
+            module.weight.data[ROWS - 1].zero_()
+
+    def by_attribute(module):
+        if hasattr(module, "weight"):
+            nn.init.zeros_(module.weight)
+
+    def freeze(module):
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+            module.weight.requires_grad = False
+
+    net = Net(True, bag)
+    for initialize in (by_class, by_attribute, lambda module: getattr(module, "reset_parameters", int)()):
+        with pytest.raises(InvalidArgument, match=r"apply\(\) cannot initialize Embedding.*init_scale"):
+            net.apply(initialize)
+    assert not net.apply(freeze).ids.touched.requires_grad
+    assert not hasattr(net.ids, "weight")
+    for parameter in net.parameters():
+        nn.init.normal_(parameter)
+    with pytest.warns(UserWarning, match="table 'ids' was initialized, but it is only a placeholder"):
+        distributed(client, sgd(net), net).close()
