@@ -1,16 +1,19 @@
-"""A step without gradients for a table evicts nothing."""
+"""A step without keys for a part evicts nothing there."""
 
 import pytest
 
+from paramserver.server.rows.state import Undo
 from paramserver.server.rows.store import RowStore
 
 NAME = "eviction_lost"
 HAZARD = "41: second half, a row of a table that has expired is still served"
-CAUGHT_BY = ["tests/simulation/test_simulation_tables.py::test_rows_expire_in_steps_that_do_not_update_their_table"]
+CAUGHT_BY = ["tests/simulation/test_simulation_tables.py::test_rows_expire"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def only_count(self: RowStore) -> None:
-        self.previous, self.step = (), self.step + 1
+    end_step = RowStore._end_step
 
-    monkeypatch.setattr(RowStore, "skip", only_count)
+    def only_with_keys(self: RowStore, undo: Undo, now: int | None) -> None:
+        end_step(self, undo, now if any(len(old.rows) for old in undo.rows) else None)
+
+    monkeypatch.setattr(RowStore, "_end_step", only_with_keys)

@@ -153,7 +153,9 @@ def test_tables_are_revised_once_all_servers_are_upgraded(tmp_path, caplog):
         return set((step(model, KEYS.repeat(2), 0.0, table_rates={"ids": 0.5}) / before).round(3).tolist())
 
     def replicas_agree():
-        groups = [group for node in status.reached(cluster.statuses(blocks=True)) for group in node.groups if group.group]
+        groups = [
+            group for node in status.reached(cluster.statuses(blocks=True)) for group in node.groups if group.group
+        ]
         states = {(group.group, group.applied_index, group.blocks) for group in groups}
         return (len(groups) == 3 * len(states) and all(group.blocks for group in groups)) or None
 

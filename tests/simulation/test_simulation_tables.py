@@ -54,6 +54,14 @@ def test_rows_do_not_age_in_steps_that_do_not_update_their_table() -> None:
     reach("steps in which no row aged", 4)
 
 
+def test_rows_expire() -> None:
+    reach("rows evicted", 4)
+
+
+def test_tables_grow_while_they_are_trained_and_pinned() -> None:
+    reach("parts grown after a step", 4)
+
+
 def test_rows_are_clipped_by_the_norm_of_the_whole_step() -> None:
     reach("parts clipped", 1)
 

@@ -19,6 +19,7 @@ from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import Hello, PushKind
 from paramserver.wire.layout import Flat, Layout
 from paramserver.wire.spec import ModelSpec
+from paramserver.wire.tables.limits import with_limits_of
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
@@ -116,7 +117,7 @@ class Initializer:
     async def _described(self, model: Description) -> Description:
         """Look the model up by name, not by id: a checkpoint may have been loaded under that name meanwhile."""
         found = await self._catalogue.describe(model.spec.name)
-        if found.spec != model.spec:
+        if found.spec != with_limits_of(found.spec, model.spec):
             raise Replaced(model.spec.name, found.spec)
         return found
 

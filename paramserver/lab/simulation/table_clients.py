@@ -19,6 +19,7 @@ from paramserver.wire.frames import PushKind
 from paramserver.wire.layout import Flat, Layout
 from paramserver.wire.spec import Mode
 from paramserver.wire.tables.keys import Hashes
+from paramserver.wire.tables.limits import grown, limits_of
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.consistency import ANY, LINEARIZABLE
@@ -117,7 +118,8 @@ class RecipeTableWorker(TableWorker, RecipeWorker):
 
 
 class TableChanger(SimulatedChanger):
-    """Instead of saving, it pins a version and looks up its rows after training has continued."""
+    """Instead of saving, it pins a version and looks up its rows after training has continued. The tables
+    may grow meanwhile."""
 
     async def _save(self, saver: Saver, model: Description) -> None:
         system, catalogue = cast("TableLoad", self._system), saver._catalogue
@@ -133,6 +135,8 @@ class TableChanger(SimulatedChanger):
         except FailedPrecondition:
             return
         await asyncio.sleep(self._random.randrange(400) / 1000)
+        if self._random.random() < 0.3:
+            await catalogue.create(grown(model.spec, [rows + 7 for rows in limits_of(model.spec)]))
         with contextlib.suppress(TimeoutError, Gone):  # the pin may have expired, or all replicas were restored
             async with asyncio.timeout(READ_S):
                 old = system.course(model.model).steps > pin.step + 1

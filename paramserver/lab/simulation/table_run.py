@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -102,6 +103,14 @@ class TableRun:
         step = self.version_of(part)
         for position, (reference, rate) in enumerate(zip(self._parts[part], rates, strict=True)):
             reference.step([self.given(rank, step)[position] for rank in ranks], divisor, rate)
+
+    def grow(self, part: int, max_rows: Sequence[int]) -> bool:
+        """Raise the limits of the part's next steps. Returns whether one rose after the first step."""
+        grew = False
+        for reference, rows in zip(self._parts[part], max_rows, strict=True):
+            if rows > reference.spec.max_rows:
+                reference.spec, grew = replace(reference.spec, max_rows=rows), True
+        return grew and self.version_of(part) > 0
 
     def check(self, shard: TableShard, who: str) -> None:
         """A replica's stores hold exactly the rows of its part's version, and those of the version before."""

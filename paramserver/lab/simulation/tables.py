@@ -22,7 +22,7 @@ from paramserver.lab.simulation.recipe import RecipeLoad
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
 from paramserver.lab.simulation.table_clients import RecipeTableWorker, TableChanger, TableWorker
 from paramserver.lab.simulation.table_run import TableRun, draw_tables
-from paramserver.server.shard.commands import UpdateBlock
+from paramserver.server.shard.commands import ReviseTables, UpdateBlock
 from paramserver.server.shard.errors import SnapshotDamaged
 from paramserver.server.shard.kinds import decode
 from paramserver.server.shard.machine import ShardMachine
@@ -68,6 +68,10 @@ class TableLoad(SystemLoad):
             command, counts = decode(entry.payload), self.cluster.counts
             kept = [(one.update_id, one.piece) for shard in shards() for one in shard._kept_pieces()]
             result = apply(entry)
+            if isinstance(command, ReviseTables):
+                for shard in shards():
+                    counts["parts grown after a step"] += self.tables.grow(shard.info.create.part, command.max_rows)
+                    self.tables.check(shard, f"node {node}, after growing")
             if not isinstance(command, UpdateBlock) or command.block < self.training.layout.blocks:
                 return result
             if isinstance(result, Rejected) and result.reason is RejectReason.HELD:
