@@ -10,7 +10,7 @@ import contextlib
 import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from logging import INFO
+from logging import INFO, WARNING
 from typing import Any, NoReturn, cast
 
 import numpy as np
@@ -23,14 +23,15 @@ from paramserver.wire.spec import NonFinite
 from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
-from paramserver.worker.flower.state import StrategyState, dumps, loads
+from paramserver.worker.flower.state import StrategyState
+from paramserver.worker.flower.values import dumps, loads
 from paramserver.worker.publish.publisher import Publisher
 from paramserver.worker.publish.subscriber import Subscriber
 from paramserver.worker.spec import check_name
 
 STATE = "paramserver.flower"
 """The tensor of a version that holds everything except the global arrays."""
-FORMAT = 1
+FORMAT = 2
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 RETRY_S = 0.5
 
@@ -112,14 +113,16 @@ class Durable(Strategy):
     ) -> Result:
         """Run or resume the rounds up to `num_rounds`. The arguments are those of Flower's `Strategy.start`.
 
-        A resumed run first repeats the evaluation of its last stored round.
+        A resumed run first repeats the evaluation of its last stored round. A round whose clients give no result is
+        skipped as in Flower, but it is not stored.
 
         Returns:
             The final arrays, and the metrics of all rounds, including those before a restart.
 
         Raises:
             InvalidArgument: An attribute of the strategy or an array cannot be stored.
-            FailedPrecondition: The stored run has another strategy, other arrays or more rounds.
+            FailedPrecondition: The stored run has another strategy, other arrays or more rounds. Or clients failed,
+                and the last round has no result.
             RankTaken: Another ServerApp is running under this name, or has taken over.
             NonFinite: An aggregate contains NaN or infinity. The previous round stays stored.
             Unavailable: No server responds.
@@ -146,16 +149,22 @@ class Durable(Strategy):
 
             if (first := self._resume(client, about, num_rounds, state, result)) is None:
                 store(first := 0)
+            last, failure = first, ""
             for number in range(first, num_rounds + 1):
                 if number > first:
                     log(INFO, "[ROUND %s/%s]", number, num_rounds)
-                    messages = strategy.configure_train(
-                        number, result.arrays, train, self._sampling(grid, f"train {number}")
-                    )
-                    arrays, metrics = strategy.aggregate_train(number, _exchange(grid, messages, timeout))
+                    sampling = self._sampling(grid, f"train {number}")
+                    sent = list(strategy.configure_train(number, result.arrays, train, sampling))
+                    replies = _exchange(grid, sent, timeout)
+                    failure, succeeded = _failure(sent, replies), any(not one.has_error() for one in replies)
+                    arrays, metrics = strategy.aggregate_train(number, replies)
                     result.arrays = result.arrays if arrays is None else arrays
                     _record(result.train_metrics_clientapp, number, metrics, "Training")
-                    store(number)
+                    if not sent or (succeeded and (arrays is not None or metrics is not None)):
+                        store(last := number)
+                    else:
+                        why = failure or "the strategy returned neither arrays nor metrics"
+                        log(WARNING, "Round %s has no result, and is not stored: %s", number, why)
                 if number:
                     messages = strategy.configure_evaluate(
                         number, result.arrays, evaluate, self._sampling(grid, f"evaluate {number}")
@@ -165,6 +174,11 @@ class Durable(Strategy):
                 if evaluate_fn is not None:
                     metrics = evaluate_fn(number, result.arrays)
                     _record(result.evaluate_metrics_serverapp, number, metrics, "Global evaluation")
+        if last < num_rounds and failure:
+            raise FailedPrecondition(
+                f"no round of {self.name!r} after round {last} had a result; in round {num_rounds}, {failure}",
+                f"fix the clients and run it again, which resumes with round {last + 1}",
+            )
         return result
 
     def _sampling(self, grid: Grid, phase: str) -> Grid:
@@ -241,6 +255,13 @@ def _exchange(grid: Grid, messages: Iterable[Message], timeout: float) -> list[M
     return sorted(grid.send_and_receive(messages=messages, timeout=timeout), key=lambda one: one.metadata.src_node_id)
 
 
+def _failure(sent: Sequence[Message], replies: Sequence[Message]) -> str:
+    """Describes the clients that failed. Empty if none did."""
+    reasons = [one.error.reason or f"error {one.error.code}" for one in replies if one.has_error()]
+    reasons += ["no reply before the timeout"] * (len(sent) - len(replies))
+    return f"{len(reasons)} of {len(sent)} clients failed ({reasons[0].strip()[-300:]})" if reasons else ""
+
+
 def _record(history: dict[int, MetricRecord], number: int, metrics: MetricRecord | None, what: str) -> None:
     if metrics is not None:
         log(INFO, "\t└──> %s: %s", what, metrics)
@@ -264,7 +285,7 @@ def _shapes(arrays: ArrayRecord) -> dict[str, str]:
 def _mismatch(stored: dict[str, Any] | None, given: dict[str, Any]) -> str:
     if stored is None:
         return "it holds published weights, not a Flower run"
-    if stored["format"] != FORMAT:
+    if stored["format"] > FORMAT:
         return f"its format {stored['format']} needs a newer paramserver"
     if stored["strategy"] != given["strategy"]:
         return f"it was started with {stored['strategy']}, not {given['strategy']}"

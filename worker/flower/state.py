@@ -1,7 +1,7 @@
 """Captures and restores the attributes of a Flower strategy, which has no interface for its state.
 
-Invariant: every attribute is stored, is a function, or is ignored at the user's request; anything else is an error.
-Must not know: clusters, rounds.
+Invariant: every attribute is stored with its types, is a function, or is ignored at the user's request; anything else
+is an error. Must not know: clusters, rounds.
 """
 
 from __future__ import annotations
@@ -12,57 +12,19 @@ import inspect
 import logging
 import os
 import random
-import sys
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from collections.abc import Collection, Iterator, Mapping, MutableMapping
 from typing import Any, NamedTuple
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord
+from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import Strategy
 
 from paramserver.wire.checksum import digest
-from paramserver.worker import plain_data
 from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.flower.values import difference, dumps, loads
 
 log = logging.getLogger("paramserver")
-
-_RECORD = "paramserver record"
-_RECORDS = {kind.__name__: kind for kind in (ArrayRecord, ConfigRecord, MetricRecord)}
-
-
-def dumps(value: Any, name: str) -> bytes:
-    """As `plain_data.dumps`, also for Flower's records. Raises InvalidArgument."""
-    return plain_data.dumps(_plain(value), name, sys.maxsize)
-
-
-def loads(data: bytes) -> Any:
-    return _records(plain_data.loads(data))
-
-
-def _plain(value: Any) -> Any:
-    if isinstance(value, Array):
-        return {_RECORD: "Array", "items": [value.dtype, tuple(value.shape), value.stype, value.data]}
-    if isinstance(value, ArrayRecord | ConfigRecord | MetricRecord):
-        kind = next(name for name, kind in _RECORDS.items() if isinstance(value, kind))
-        return {_RECORD: kind, "items": _plain(dict(value))}
-    return _mapped(_plain, value)
-
-
-def _records(value: Any) -> Any:
-    if isinstance(value, dict) and _RECORD in value:
-        items = value["items"]
-        return Array(*items) if value[_RECORD] == "Array" else _RECORDS[value[_RECORD]](_records(items))
-    return _mapped(_records, value)
-
-
-def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
-    if isinstance(value, dict):
-        copy = value.copy()
-        for key in value:
-            copy[key] = function(value[key])
-        return copy
-    return type(value)(map(function, value)) if type(value) in (list, tuple) else value
 
 
 class _Slot(NamedTuple):
@@ -70,6 +32,8 @@ class _Slot(NamedTuple):
 
     values: MutableMapping[str, Any]
     key: str
+    factory: Any = None
+    """The default factory of the constructor's `defaultdict`. It is not stored, so it may be any function."""
 
     def get(self) -> Any:
         value = self.values[self.key]
@@ -81,6 +45,8 @@ class _Slot(NamedTuple):
             return value.getstate()
         if isinstance(value, os.PathLike | enum.Enum):
             return repr(value)
+        if type(value) is defaultdict and self.factory and value.default_factory == self.factory:
+            return dict(value)
         return value.state_dict() if _is_stateful(value) else value
 
     def set(self, stored: Any) -> None:
@@ -93,10 +59,20 @@ class _Slot(NamedTuple):
             value.setstate(stored)
         elif _is_stateful(value):
             value.load_state_dict(stored)  # type: ignore[union-attr]
-        elif isinstance(value, defaultdict):
-            self.values[self.key] = defaultdict(value.default_factory, stored)
         else:
-            self.values[self.key] = stored
+            self.values[self.key] = self._created(stored)
+
+    def _created(self, stored: Any) -> Any:
+        return defaultdict(self.factory, stored) if self.factory and type(stored) is dict else stored
+
+    def check_types(self, path: str, data: bytes) -> None:
+        """Raises InvalidArgument if a restart would turn a part of the value into something else."""
+        if self.rebuilt:
+            found = difference(self.get(), loads(data), path, copied=True)
+        else:
+            found = difference(self.values[self.key], self._created(loads(data)), path)
+        if found:
+            raise InvalidArgument(found, f"convert it to that type before you assign it, or {_hint(self.key)}")
 
     @property
     def rebuilt(self) -> str | None:
@@ -129,6 +105,11 @@ class StrategyState:
     def __init__(self, strategy: Strategy, configs: Mapping[str, ConfigRecord], ignore: Collection[str]) -> None:
         """Raises InvalidArgument for an attribute that cannot be stored."""
         self._strategy, self._configs, self._ignore = strategy, configs, ignore
+        self._factories: dict[str, Any] = {}
+        self._factories = {
+            path: getattr(slot.values[slot.key], "default_factory", None) for path, slot in self._slots()
+        }
+        self._places = {path: (self._owner(slot), slot.key) for path, slot in self._slots()}
         self._initial = {path: digest([data]) for path, data in self._encoded()}
         self._rebuilt = {path: slot.rebuilt for path, slot in self._slots()}
         self._changed: set[str] = set()
@@ -143,11 +124,15 @@ class StrategyState:
     def _owners(self) -> dict[str, MutableMapping[str, Any]]:
         return {path: vars(one) for path, one in _nested("strategy", self._strategy)} | dict(self._configs)
 
+    def _owner(self, slot: _Slot) -> str:
+        return next(path for path, values in self._owners().items() if values is slot.values)
+
     def _slots(self) -> Iterator[tuple[str, _Slot]]:
         for path, values in self._owners().items():
             for key, value in values.items():
                 if key not in self._ignore and not isinstance(value, Strategy) and not _is_code(value):
-                    yield f"{path}[{key!r}]" if path in self._configs else f"{path}.{key}", _Slot(values, key)
+                    name = f"{path}[{key!r}]" if path in self._configs else f"{path}.{key}"
+                    yield name, _Slot(values, key, self._factories.get(name))
 
     def _encoded(self) -> Iterator[tuple[str, bytes]]:
         for path, slot in self._slots():
@@ -189,8 +174,7 @@ class StrategyState:
 
     def capture(self) -> dict[str, Any]:
         """Raises InvalidArgument for an attribute that cannot be stored."""
-        slots, owners = dict(self._slots()), {id(values): path for path, values in self._owners().items()}
-        changed = []
+        slots, changed = dict(self._slots()), []
         for path, data in self._encoded():
             if path in self._changed or digest([data]) != self._initial.get(path):
                 slot = slots[path]
@@ -201,18 +185,23 @@ class StrategyState:
                         f"{path} was assigned during the run, and a {kind} cannot be recreated",
                         f"assign it only in the constructor, or {_hint(slot.key)}",
                     )
+                slot.check_types(path, data)
                 self._changed.add(path)
-                changed.append((path, owners[id(slot.values)], slot.key, data))
+                changed.append((path, self._owner(slot), slot.key, data))
         self._check_identities()
         generators = {"python": random.getstate(), "numpy": np.random.get_state()}
-        return {"initial": self._initial, "changed": changed, **generators}
+        deleted = [place for path, place in self._places.items() if path not in slots]
+        return {"initial": self._initial, "changed": changed, "deleted": deleted, **generators}
 
     def restore(self, stored: Mapping[str, Any]) -> None:
         owners = self._owners()
         for path, owner, key, data in stored["changed"]:
             if key not in self._ignore:
-                _Slot(owners[owner], key).set(loads(data))
+                _Slot(owners[owner], key, self._factories.get(path)).set(loads(data))
                 self._changed.add(path)
+        for owner, key in stored.get("deleted", ()):
+            if key not in self._ignore:
+                owners[owner].pop(key, None)
         for path in sorted(self._initial.keys() & stored["initial"].keys()):
             if self._initial[path] == stored["initial"][path]:
                 continue

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord
+from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.server.strategy import FedAvg as LegacyFedAvg
 from flwr.serverapp import strategy as flwr
 from flwr.supercore.task_identity import TaskIdentity
@@ -136,6 +136,105 @@ def test_a_run_of_format_1_resumes(client):
     assert grid.exchanges == 5
     for (_, dtype, found), (_, _, expected) in zip(resumed[0], start(flwr.FedAdam())[0], strict=True):
         np.testing.assert_allclose(np.frombuffer(found, dtype), np.frombuffer(expected, dtype), rtol=1e-4)
+
+
+class Failing(Grid):
+    """In these rounds, clients fail in training: all with an error, all by timing out, or only one."""
+
+    def __init__(self, rounds, how="error"):
+        super().__init__()
+        self.rounds, self.how = rounds, how
+
+    def send_and_receive(self, messages, timeout):
+        replies = super().send_and_receive(messages := sorted(messages, key=destination), timeout)
+        if self.exchanges % 2 == 0 or (self.exchanges + 1) // 2 not in self.rounds:
+            return replies
+        errors = [Message(Error(2, "no module named torch"), reply_to=one) for one in messages]
+        return {"error": errors, "timeout": [], "one": errors[:1] + replies[1:]}[self.how]
+
+
+@pytest.mark.parametrize(
+    ("kind", "how", "cause"),
+    [("FedAvg", "error", "7 of 7 .*no module named"), ("FedAdam", "timeout", "no reply"), ("fixed", "one", "1 of 7")],
+)
+def test_rounds_without_a_result_are_repeated_by_the_next_run(client, kind, how, cause):
+    with pytest.raises(FailedPrecondition, match=f"after round 1 had a result.*{cause}"):
+        start(Durable(STRATEGIES[kind](), f"failing-{how}", servers=client), Failing({2, 3, 4}, how))
+    assert client.describe(f"failing-{how}").published[-1].version == 1
+    assert start(Durable(STRATEGIES[kind](), f"failing-{how}", servers=client)) == start(STRATEGIES[kind]())
+
+
+def test_a_run_continues_after_a_failed_round_as_flowers_own(client):
+    found = start(Durable(STRATEGIES["FedAdam"](), "hiccup", servers=client), Failing({2}))
+    assert found == start(STRATEGIES["FedAdam"](), Failing({2}))
+
+
+class Keeping(flwr.FedAdam):
+    """Assigns a value in the first round, and deletes an attribute."""
+
+    def __init__(self, make=None):
+        super().__init__()
+        self.make, self.kept, self.warm_up = make, {}, True
+        self.losses = collections.defaultdict(lambda: collections.defaultdict(list))
+
+    def configure_train(self, server_round, *arguments):
+        self.losses[server_round]["train"].append(0.5)
+        if server_round == 1:
+            self.kept = self.make()
+            del self.warm_up
+        return super().configure_train(server_round, *arguments)
+
+
+def nested():
+    return {
+        "counts": collections.defaultdict(int, a=1),
+        "recent": collections.deque([MetricRecord({"loss": 0.5})], maxlen=3),
+        "reply": RecordDict({"config": ConfigRecord({"lr": 0.1})}),
+        "rest": [collections.Counter("aab"), collections.OrderedDict(b=(1, {2})), np.float32(2), np.ones(2, np.int8)],
+    }
+
+
+def assert_restored(strategy):
+    assert repr(strategy.kept) == repr(nested())
+    assert [type(one) for one in strategy.kept.values()] == [type(one) for one in nested().values()]
+    assert type(strategy.kept["recent"][0]) is MetricRecord
+    assert (strategy.losses[1]["train"], strategy.losses[1]["new"], strategy.losses[9]["new"]) == ([0.5], [], [])
+    assert not hasattr(strategy, "warm_up")
+
+
+def test_state_returns_with_its_types(client):
+    start(Durable(Keeping(nested), "typed", servers=client), rounds=2)
+    start(Durable(resumed := Keeping(nested), "typed", servers=client))
+    assert_restored(resumed)
+
+
+def test_a_run_of_format_2_resumes(client):
+    with paramserver.Publisher(client, "stored 2") as publisher:
+        publisher.publish(paramserver.load_weights(FIXTURE.with_stem("flower-2")), version=2)
+    start(Durable(resumed := Keeping(nested), "stored 2", servers=client))
+    assert_restored(resumed)
+
+
+class Series:
+    def __array__(self, dtype=None, copy=None):
+        return np.ones(2)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("Series", Series()),
+        ("MaskedArray", np.ma.masked_array([1.0, 2.0], [True, False])),
+        ("Scores", type("Scores", (dict,), {})(a=1)),
+        ("Stack", type("Stack", (list,), {})([1])),
+        ("UserDict", collections.UserDict(a=1)),
+        ("defaultdict", collections.defaultdict(lambda: 1.0)),
+    ],
+)
+def test_state_that_would_change_its_type_is_rejected_when_it_is_first_stored(client, name, value):
+    with pytest.raises(InvalidArgument, match=rf"strategy\.kept\['a'\]\[0\] is a {name}"):
+        start(Durable(Keeping(lambda: {"a": [value]}), name, servers=client))
+    assert client.describe(name).published[-1].version == 0
 
 
 def test_a_finished_run_can_be_extended_with_other_settings(servers, caplog):
