@@ -67,9 +67,11 @@ def _export(values: flags.Values) -> int:
         if model.spec.mode.asynchronous and values["version"] is not None:
             cause = f"--version does not apply to {escape(name)}, which trains asynchronously"
             raise UsageProblems([cause], "omit --version to export the newest weights")
-        buffers = {one for part in fragments for spec in part.spec.tensors if spec.buffer for one in names_of(spec)}
+        specs = [spec for part in fragments for spec in part.spec.tensors]
+        buffers = {one for spec in specs if spec.buffer for one in names_of(spec)}
+        tied = None if model.spec.mode is Mode.PUBLISHED else [names_of(spec) for spec in specs]
         weights = Subscriber(client, name).pull(version=values["version"], timeout=values["timeout"])
-        tensors = export(weights, path, Compression(values["dtype"], values["prune"], keep, buffers))
+        tensors = export(weights, path, Compression(values["dtype"], values["prune"], keep, buffers, tied))
     original, size = len(weights.safetensors), path.stat().st_size
     if emptied := [one.name for one in tensors if one.pruned and one.pruned == math.prod(one.shape)]:
         say(f"warning: pruning set all of {escape(', '.join(emptied))} to zero; exclude tensors with --keep")
@@ -83,6 +85,9 @@ def _export(values: flags.Values) -> int:
         for one in tensors
     ]  # fmt: skip
     print("\n".join(listing(("tensor", "shape", "type", "pruned", "bytes before", "after", "largest error"), rows)))
+    for one in tensors:
+        if one.tied_to and one.name < min(one.tied_to):
+            print(f"{escape(one.name)} is tied to {escape(', '.join(one.tied_to))}, so they were treated alike")
     print(
         f"exported version {weights.version} of {escape(name)} to {escape(str(path))}: {size} bytes, "
         f"{size / original:.3f} of the uncompressed {original}"

@@ -285,3 +285,22 @@ def test_an_export_keeps_buffers_whose_integers_are_stored_as_floats(
     assert "omit --version" in capsys.readouterr().err
     assert entry.run(["weights", "publish", str(path), "--name", "rounded", "--dtype", "bf16", *servers]) == 0
     assert "warning: --dtype bf16 rounds the whole numbers in ids," in capsys.readouterr().err
+
+
+def test_an_export_keeps_all_names_of_a_tied_tensor(
+    cluster: Cluster, client: paramserver.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    values = np.linspace(1, 2, 600, dtype=np.float32).reshape(2, -1)
+    tensors = [
+        paramserver.TensorSpec("wte", values.shape, aliases=("head",)),
+        paramserver.TensorSpec("w", values.shape),
+    ]
+    spec = paramserver.Spec(tensors, optimizer=paramserver.sgd(1.0), param_groups=[])
+    client.model("tied", spec, initial={"wte": values, "w": values}).close()
+    path, words = tmp_path / "tied.safetensors", ["--dtype", "int8", "--keep", "wte", "--servers", cluster.endpoints]
+    assert entry.run(["model", "export", "tied", str(path), *words]) == 0
+    assert "head is tied to wte" in capsys.readouterr().out
+    assert {name for name, array in paramserver.load_weights(path).items() if (array == values).all()} == {
+        "wte",
+        "head",
+    }

@@ -22,7 +22,7 @@ from paramserver.wire.spec import NonFinite
 from paramserver.worker import errors
 from paramserver.worker.device.arrays import widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError
-from paramserver.worker.publish.contents import BF16, FLOATS, VALUES8, Array, Contents, checked, written
+from paramserver.worker.publish.contents import BF16, FLOATS, VALUES8, Array, Contents, Fingerprint, checked, written
 from paramserver.worker.publish.weights import Weights
 
 KEY = "paramserver export"
@@ -39,12 +39,14 @@ Stored: TypeAlias = dict[str, tuple[str, Array]]
 class Compression:
     """`dtype`: bf16, fp16, int8, or None to keep the types. `prune`: the fraction of matrix elements to set to zero.
     `keep`: patterns of tensors to leave unchanged. `buffers`: names of further tensors to leave unchanged, because
-    the servers store a trained model's integer and Boolean buffers as float32."""
+    the servers store a trained model's integer and Boolean buffers as float32. `tied`: groups of names for one tensor,
+    which are compressed alike. If it is None, bit-identical tensors count as tied."""
 
     dtype: str | None = None
     prune: float = 0.0
     keep: Sequence[str] = ()
     buffers: Collection[str] = ()
+    tied: Collection[Sequence[str]] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,7 @@ class TensorReport:
     original_bytes: int
     stored_bytes: int
     largest_error: float
+    tied_to: tuple[str, ...] = ()
 
 
 def compress(weights: Weights, how: Compression) -> tuple[memoryview, list[TensorReport]]:
@@ -64,13 +67,17 @@ def compress(weights: Weights, how: Compression) -> tuple[memoryview, list[Tenso
     for pattern in how.keep:
         if not any(fnmatchcase(name, pattern) for name in source):
             raise InvalidArgument(f"--keep {pattern!r} matches no tensor", "quote the pattern, as in --keep '*embed*'")
-    chosen = dict.fromkeys(name for name in source if _is_compressed(source, name, how))
-    zeroed = _smallest(source, [name for name in chosen if len(source.tensors[name][1]) > 1], how.prune)
+    # `load_state_dict` copies all names of a tied tensor into one parameter, so the last of them would win.
+    groups: dict[str, tuple[str, ...]] = {name: (name,) for name in source} | _tied(source, how)
+    chosen = dict.fromkeys(name for name in source if _is_compressed(source, name, groups[name], how))
+    matrices = [name for name in chosen if len(source.tensors[name][1]) > 1 and groups[name][0] == name]
+    zeroed = {one: mask for name, mask in _smallest(source, matrices, how.prune).items() for one in groups[name]}
     stored: Stored = {}
     shapes, reports = {}, []
     for name, (kind, shape, raw) in source.tensors.items():
         stored[name] = (kind, source.bits(name)[0])
-        reports.append(TensorReport(name, shape, kind, 0, raw.size, raw.size, 0.0))
+        others = tuple(one for one in groups[name] if one != name)
+        reports.append(TensorReport(name, shape, kind, 0, raw.size, raw.size, 0.0, others))
         if name not in chosen:
             continue
         values = source[name]
@@ -113,7 +120,20 @@ def decompress(file: Contents) -> Weights:
         raise ProtocolError(f"invalid export description: {error!r}"[:300]) from None
 
 
-def _is_compressed(source: Contents, name: str, how: Compression) -> bool:
+def _tied(source: Contents, how: Compression) -> dict[str, tuple[str, ...]]:
+    """All names of each tied tensor. Published weights do not record ties, so they are recognized by their contents.
+    Constant tensors, such as new biases, are equal by chance."""
+    groups = how.tied
+    if groups is None:
+        equal: dict[Fingerprint, list[str]] = {}
+        for name, fingerprint in source.fingerprints().items():
+            if (bits := source.bits(name)[0]).size and bits.min() != bits.max():
+                equal.setdefault(fingerprint, []).append(name)
+        groups = list(equal.values())
+    return {name: tuple(group) for group in groups for name in group}
+
+
+def _is_compressed(source: Contents, name: str, names: Sequence[str], how: Compression) -> bool:
     """Raises NonFinite. Infinities are legitimate in attention masks, but cannot be compressed."""
     kind, _, raw = source.tensors[name]
     if kind not in FLOATS and kind not in VALUES8:
@@ -125,7 +145,7 @@ def _is_compressed(source: Contents, name: str, how: Compression) -> bool:
         or not raw.size
         or not (how.dtype or how.prune)
         or name in how.buffers
-        or any(fnmatchcase(name, one) for one in how.keep)
+        or any(fnmatchcase(one, pattern) for one in names for pattern in how.keep)
     ):
         return False
     _reject(name, np.isinf(values), "is infinite", "if that is intended, exclude the tensor with --keep")

@@ -67,6 +67,32 @@ def test_the_reported_error_is_that_of_the_loaded_weights(path, dtype, prune):
     assert sum(one.pruned for one in reports.values()) == int(prune * (315 + 99 + 99 + 78 + 16 + 36))
 
 
+@pytest.mark.parametrize("tied", [None, [("wte", "head")]], ids=["published", "trained"])
+@pytest.mark.parametrize("how", [("int8", 0), ("bf16", 0), (None, 0.5)])
+@pytest.mark.parametrize("kept", ["wte", "head"])
+def test_keep_and_the_report_follow_tied_tensors(path, tied, how, kept):
+    arrays = {"wte": normal(8, 4), "head": normal(8, 4), "other": normal(4, 4)}
+    reports, loaded = exported(arrays, path, *how, [kept], (), tied), paramserver.load_weights(path)
+    assert [np.array_equal(loaded[name], arrays[name]) for name in arrays] == [True, True, False]
+    assert [(reports[name].largest_error, reports[name].tied_to) for name in ("wte", "head")] == [
+        (0, ("head",)),
+        (0, ("wte",)),
+    ]
+
+
+def test_pruning_counts_a_tied_tensor_once_and_keeps_it_tied(path):
+    shared = np.array([[1, 2], [2, 2]], np.float32)
+    exported({"a": shared, "b": shared, "c": np.arange(3, 7, dtype=np.float32).reshape(2, 2)}, path, None, 0.25)
+    loaded = paramserver.load_weights(path)
+    assert loaded["a"].tolist() == loaded["b"].tolist() == [[0, 0], [2, 2]]
+
+
+def test_tensors_that_are_equal_by_chance_are_not_tied(path):
+    ones, copy = np.full((2, 2), 0.1, np.float32), normal(2, 2)
+    assert exported({"a": ones, "b": ones}, path, "bf16", 0, ["a"])["b"].dtype == "BF16"
+    assert exported({"a": copy, "b": copy}, path, "bf16", 0, ["a"], (), [])["b"].dtype == "BF16"
+
+
 def test_pruning_removes_exactly_the_smallest_elements_even_with_ties(path):
     exported({"v": np.array([[3.0, -1, 1, 1]]), "w": np.array([[-4, 1, 0.5, 2]])}, path, None, 0.5)
     assert [one.tolist() for one in paramserver.load_weights(path).values()] == [[[3, 0, 0, 0]], [[-4, 1, 0, 2]]]
