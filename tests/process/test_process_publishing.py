@@ -88,6 +88,31 @@ def test_a_version_is_there_as_a_whole_and_later_ones_follow(client: paramserver
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.parametrize("awaited", [False, True])
+def test_following_raises_closed_if_the_client_closes_during_a_pull(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, awaited: bool
+) -> None:
+    pulling = threading.Event()
+
+    async def forever(*_: Any) -> None:
+        pulling.set()
+        await asyncio.Event().wait()
+
+    async def story() -> None:
+        async with paramserver.aio.connect(cluster.endpoints) as client:
+            if awaited:
+                following = asyncio.ensure_future(anext(paramserver.aio.Subscriber(client, "later").follow()))
+            else:
+                versions = paramserver.Subscriber(client._client, "later").follow()
+                following = asyncio.ensure_future(asyncio.to_thread(next, versions))
+            await asyncio.to_thread(pulling.wait)
+        with pytest.raises(paramserver.errors.Closed):
+            await following
+
+    monkeypatch.setattr(Catalogue, "published", forever)
+    asyncio.run(story())
+
+
 def test_going_back_is_a_new_epoch_and_so_is_another_layout(client: paramserver.Client) -> None:
     reader = paramserver.Subscriber(client, "back")
     with paramserver.Publisher(client, "back") as publisher:

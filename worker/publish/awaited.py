@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from paramserver.wire.spec import NonFinite
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
-from paramserver.worker.errors import DeadlineExceeded, NotFound, ParameterServerError, Unavailable
+from paramserver.worker.errors import Cancelled, DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.futures import Future, settled
 from paramserver.worker.publish import publisher as blocking
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published
@@ -165,6 +165,9 @@ class Subscriber:
                 except (DeadlineExceeded, Unavailable, NotFound):
                     if end is not None and time.monotonic() >= end:
                         raise
+                except Cancelled:
+                    reader._calls.check()  # Closing the client cancels a pull in flight.
+                    raise
             yield reader._core.deliver(found)
 
     async def lag(self) -> int:

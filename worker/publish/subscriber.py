@@ -32,6 +32,7 @@ from paramserver.worker.cluster.runs import fragments_of, models_behind
 from paramserver.worker.concurrency.tasks import all_of, beside
 from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import (
+    Cancelled,
     DeadlineExceeded,
     FailedPrecondition,
     Gone,
@@ -448,6 +449,9 @@ class Subscriber:
                 except (DeadlineExceeded, Unavailable, NotFound):
                     if end is not None and time.monotonic() >= end:
                         raise
+                except Cancelled:
+                    self._calls.check()  # Closing the client cancels a pull in flight.
+                    raise
             yield self._core.deliver(found)
 
     def _left(self, end: float | None) -> float:
