@@ -2,18 +2,18 @@
 
     paramserver launch -n 4 --local-servers stats -- python mapreduce_stats.py [FILE ...]
 
-Each file has the integer columns `item` and `value`. In each step every worker maps one file to rows, which the servers
-add up. Without files, the example generates some, and one worker kills itself in the middle of a step. At the end, the
-first worker compares the table with a count in a single process.
+Each CSV or TSV file has the integer columns `item` and `value`; `--item` and `--value` choose others. In each step
+every worker maps one file to rows, which the servers add up. Without files, the example generates some, and one worker
+kills itself in the middle of a step. At the end, the first worker compares the table with a count in a single process.
 """
 
 import argparse
-import csv
 import hashlib
 import math
 import os
 import signal
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
@@ -34,14 +34,15 @@ def generate(path: Path, seed: list[int]) -> None:
     np.savetxt(path, lines, "%d", ",", header="item,value", comments="")
 
 
-def read(path: Path) -> np.ndarray:
+def read(path: Path, names: dict[str, str], positions: list[int] | None) -> np.ndarray:
     """Return one (item, value) per line."""
     try:
-        with path.open(newline="", encoding="utf-8-sig") as file:
-            lines = [(int(line["item"]), int(line["value"])) for line in csv.DictReader(file)]
+        lines = paramserver.read_columns(path, {"item": int, "value": int}, names=names, positions=positions)
         pairs = np.array(lines, np.int64).reshape(-1, 2)
-    except (OSError, KeyError, TypeError, ValueError, OverflowError, csv.Error) as error:
-        sys.exit(f"{path}: expected a UTF-8 file with the comma-separated integer columns item and value: {error!r}")
+    except paramserver.errors.InvalidArgument as error:
+        sys.exit(f"{error} (see --help)")
+    except OverflowError:
+        sys.exit(f"{path}: expected items and values that fit in 64 bits")
     if np.any(pairs[:, 1] >> VALUE_BITS):
         sys.exit(f"{path}: expected values from 0 to {2**VALUE_BITS - 1}")
     return pairs
@@ -61,15 +62,15 @@ def from_rows(keys: np.ndarray, rows: np.ndarray) -> Totals:
     return dict(zip(keys.tolist(), zip(*totals, strict=True), strict=True))
 
 
-def in_one_process(files: list[Path]) -> Totals:
+def in_one_process(files: Iterable[np.ndarray]) -> Totals:
     totals: Totals = {}
-    for item, value in (pair for path in files for pair in read(path).tolist()):
+    for item, value in (pair for pairs in files for pair in pairs.tolist()):
         count, total, squares = totals.get(item, (0, 0, 0))
         totals[item] = (count + 1, total + value, squares + value**2)
     return totals
 
 
-def main(files: list[Path], seed: int) -> None:
+def main(files: list[Path], seed: int, names: dict[str, str], positions: list[int] | None) -> None:
     me, workers = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     crash = not files and me == workers - 1 and os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
     if not files:
@@ -77,7 +78,7 @@ def main(files: list[Path], seed: int) -> None:
         for number in range(me, len(files), workers):
             generate(files[number], [seed, number])
     # A run resumes by its name, so the name identifies the input.
-    name = "stats-" + hashlib.sha256(repr([workers, *files]).encode()).hexdigest()[:8]
+    name = "stats-" + hashlib.sha256(repr([workers, names, positions, *files]).encode()).hexdigest()[:8]
     steps = math.ceil(len(files) / workers)
 
     with paramserver.connect(timeout=300) as client:
@@ -86,7 +87,8 @@ def main(files: list[Path], seed: int) -> None:
         model = client.model(name, tables={"items": table}, ranks=workers, rank=me, reduction=paramserver.Reduction.SUM)
         for step in model.steps(steps):  # after a restart, this begins at the first step that is not applied
             number = step * workers + me
-            items, values = (read(files[number]) if number < len(files) else np.empty((0, 2), np.int64)).T
+            pairs = read(files[number], names, positions) if number < len(files) else np.empty((0, 2), np.int64)
+            items, values = pairs.T
             pushed = model.push(rows={"items": (items, -to_rows(values))})
             if crash and step == steps // 2:
                 print("killing this worker while its push is in flight", flush=True)
@@ -103,7 +105,7 @@ def main(files: list[Path], seed: int) -> None:
     for item, (count, total, squares) in sorted(totals.items(), key=lambda pair: -pair[1][0])[:5]:
         deviation = math.sqrt(count * squares - total**2) / count
         print(f"item {item}: count {count}, mean {total / count:.2f}, standard deviation {deviation:.2f}")
-    expected = in_one_process(files)
+    expected = in_one_process(read(path, names, positions) for path in files)
     wrong = sum(totals.get(item) != expected.get(item) for item in totals | expected)
     lines = sum(count for count, _, _ in totals.values())
     print(f"result: lines {lines}, items {len(totals)}, differences from one process {wrong}")
@@ -115,4 +117,8 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("files", nargs="*", type=Path, metavar="FILE")
     parser.add_argument("--seed", type=int, default=1, help="for the generated files")
-    main(**vars(parser.parse_args()))
+    for column in ("item", "value"):
+        parser.add_argument(f"--{column}", default=column, metavar="NAME", help=f"the header's name for the {column}")
+    parser.add_argument("--positions", type=int, nargs=2, metavar="N", help="of item and value, without a header")
+    options = parser.parse_args()
+    main(options.files, options.seed, {"item": options.item, "value": options.value}, options.positions)

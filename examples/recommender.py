@@ -2,20 +2,17 @@
 
     paramserver launch -n 2 --local-servers state -- python recommender.py [RATINGS]
 
-RATINGS has one user, item and rating per line, as u.data, ratings.csv and ratings.dat of MovieLens do. Users and items
-may be any numbers or strings. Without a file, ratings are generated. One fifth of them is held out. Needs PyTorch.
+RATINGS is a CSV or TSV file with a user, an item and a rating per row. Users and items may be any numbers or strings.
+Without a header, the columns are user, item, rating and optionally a Unix time, as in MovieLens. Without a file,
+ratings are generated. One fifth of them is held out. Needs PyTorch.
 """
 
 import argparse
-import codecs
 import contextlib
-import csv
 import hashlib
 import json
-import math
 import os
 import re
-import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -29,57 +26,39 @@ import paramserver
 import paramserver.torch
 
 DIM, BATCH, RATE, PENALTY, FOLDS = 32, 1024, 0.05, 0.1, 5
-COLUMNS = {"user": "user|customer|reviewer", "item": "item|movie|film|product|book|isbn", "rating": "rating|score|star"}
+NAMES = {
+    "user": "user, user id, uid, customer, customer id, reviewer, reviewer id",
+    "item": "item, item id, iid, movie, movie id, film, film id, product, product id, book, book id, business id, "
+    "anime id, isbn, asin",
+    "rating": "rating, ratings, user rating, book rating, movie rating, star rating, stars, score, overall",
+}
 
 Rating = tuple[str, str, float]
 
 
-def read_ratings(path: Path) -> list[Rating]:
-    """A header may name the columns in any order. Without one, they are user, item and rating."""
-    data = path.read_bytes()
+def read_ratings(path: Path, chosen: dict[str, str] | None = None, positions: list[int] | None = None) -> list[Rating]:
+    """`chosen`: the header's name for the user, the item or the rating. Raises ValueError."""
+    columns: dict[str, Any] = {"user": identifier, "item": identifier, "rating": float}
+    names = {key: (chosen or {}).get(key) or usual.split(", ") for key, usual in NAMES.items()}
+
+    def without_header(row: list[str]) -> list[int] | None:
+        """With any other fourth column than a Unix time, the first one may be an index."""
+        usual = not chosen and re.fullmatch(r"(\d{9,13}([.,]0+)?)?", "|".join(row[3:]))
+        return positions or ([1, 2, 3] if usual else None)
+
     try:
-        text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
-    except UnicodeDecodeError:
-        text = data.decode("latin-1")
-    lines = text.replace("::", "\t").splitlines()
-    sample = lines[len(lines) // 2 :][:50]
-    separator = next((one for one in "\t;|," if 2 * sum(line.count(one) >= 2 for line in sample) >= len(sample)), " ")
-    ratings, places, width, skipped = [], [0, 1, 2], 0, []
-    for number, line in enumerate(lines, start=1):
-        cells = [cell.strip() for cell in next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])]
-        if not any(cells) or line.startswith("#"):
-            continue
-        named = [
-            next((at for at, cell in enumerate(cells) if re.match(f"({words})[a-z_ :]*$", cell, re.IGNORECASE)), None)
-            for words in COLUMNS.values()
-        ]
-        if None not in named:
-            places, width = [place for place in named if place is not None], len(cells)
-            continue
-        try:
-            user, item, stars = (cells[at] for at in places)
-            rating = float(stars.replace(",", "."))
-            valid = user and item and math.isfinite(rating) and not any(cells[width or len(cells) :])
-        except (IndexError, ValueError):
-            valid = False
-        if valid:
-            ratings.append((identifier(user), identifier(item), rating))
-            width = width or len(cells)
-        elif ratings or width or (len(cells) >= 3 and all(cells[:3])):
-            raise ValueError(
-                f"line {number}: expected a user, an item and a rating, or such a header, found {line!r:.80}"
-            )
-        else:
-            skipped.append(number)
+        ratings = paramserver.read_columns(path, columns, names=names, positions=without_header)
+    except paramserver.errors.InvalidArgument as error:
+        raise ValueError(error) from None
     if len(ratings) < FOLDS:
-        raise ValueError(f"expected at least {FOLDS} lines with a user, an item and a rating, found {len(ratings)}")
-    if skipped:
-        print(f"skipped {len(skipped)} title lines", file=sys.stderr)
+        raise ValueError(f"{path}: expected at least {FOLDS} ratings, found {len(ratings)}")
     return ratings
 
 
 def identifier(text: str) -> str:
-    return re.sub(r"^(\d+)[.,]0+$", r"\1", text)  # spreadsheets and pandas may write 7 as 7.0
+    if re.fullmatch(r"\d([.,]\d+)?E\+\d\d", text):
+        raise ValueError("a spreadsheet has rounded this identifier")
+    return re.sub(r"^(\d+)[.,]00?$", r"\1", text)  # spreadsheets and pandas may write 7 as 7.0
 
 
 def generate_ratings() -> list[Rating]:
@@ -219,21 +198,28 @@ def main(ratings: list[Rating], epochs: int, fold: int, port: int, compare: bool
             rmse, best = net.rmse(keys[test], stars[test]), ", ".join(serving.best(user)["items"])
             print(f"result: held-out RMSE {rmse:.4f}; for user {user}: items {best}", flush=True)
             if keep_serving:
-                threading.Event().wait()
+                with contextlib.suppress(KeyboardInterrupt):
+                    threading.Event().wait()
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("ratings", nargs="?", type=Path, metavar="RATINGS")
+    for column in NAMES:
+        parser.add_argument(f"--{column}", metavar="NAME", help=f"the header's name for the {column}")
+    parser.add_argument(
+        "--positions", type=int, nargs=3, metavar="N", help="of user, item and rating, without a header"
+    )
     parser.add_argument("--epochs", type=int, default=20)
     parser.add_argument("--fold", type=int, default=0, choices=range(FOLDS), help="the fifth to hold out")
     parser.add_argument("--port", type=int, default=0, help="for HTTP (default: a free one)")
     parser.add_argument("--compare", action="store_true", help="before the first step, train with torch.nn.Embedding")
     parser.add_argument("--keep-serving", action="store_true", help="serve after training, until Ctrl-C")
     options = vars(parser.parse_args())
-    file = options.pop("ratings")
+    file, numbers = options.pop("ratings"), options.pop("positions")
+    named = {column: name for column in NAMES if (name := options.pop(column))}
     try:
-        given = read_ratings(file) if file else generate_ratings()
-    except (OSError, ValueError, csv.Error) as error:
-        parser.error(f"{file}: {error}")
+        given = read_ratings(file, named, numbers) if file else generate_ratings()
+    except ValueError as error:
+        parser.error(str(error))
     main(given, **options)

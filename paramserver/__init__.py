@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         rounds,
         ssp,
     )
+    from paramserver.worker.data.columns import read_columns
     from paramserver.worker.table_spec import table
 
 _HOMES = {
@@ -96,6 +97,7 @@ _HOMES = {
     "lightning": "",
     "load_weights": "paramserver.worker",
     "momentum": "paramserver.wire.optimizers",
+    "read_columns": "paramserver.worker.data.columns",
     "replay": "paramserver.worker",
     "rmsprop": "paramserver.wire.optimizers",
     "rounds": "paramserver.worker",
@@ -150,6 +152,7 @@ __all__ = [
     "jax",
     "load_weights",
     "momentum",
+    "read_columns",
     "replay",
     "rmsprop",
     "rounds",

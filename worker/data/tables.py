@@ -6,13 +6,8 @@ reported with its line number.
 
 from __future__ import annotations
 
-import codecs
-import csv
-import gzip
-import io
 import math
 import re
-import zlib
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -22,8 +17,10 @@ from pathlib import Path
 
 import numpy as np
 
+from paramserver.worker.data import delimited
 from paramserver.worker.data.checks import BYTES_MAX, SIDE_MAX, bad_rows_at
 from paramserver.worker.data.convert import Array, Rows, number
+from paramserver.worker.data.delimited import column_name
 from paramserver.worker.data.naming import SHOWN_MAX
 from paramserver.worker.errors import InvalidArgument
 
@@ -32,9 +29,6 @@ _LABEL_NAMES = ("label", "labels", "class", "target", "y", "digit", "category")
 _INDEX_NAME = re.compile(r"|unnamed: ?\d+|index|(image|img|row)?[ _]?id")
 _PIXEL_NAME = re.compile(r"(?P<prefix>\D*)(?P<first>\d+)(?:\D+(?P<second>\d+))?")
 """pixel12, 12, or row and column as in 3x14."""
-_SEPARATORS = "\t;|, "
-"""In order of preference: a file with semicolons may also have decimal commas."""
-_SAMPLE_LINES = 100
 _COLUMNS_MIN = 4
 _VALUES_AT_ONCE = 1 << 15
 _HEADER_HINT = "add a header row such as label,pixel0,pixel1,..."
@@ -69,70 +63,32 @@ def read(path: Path, held_out: Path | None, classes: int) -> list[Rows]:
 
 def _read(path: Path, classes: int, label_first: bool | None) -> tuple[Rows | None, bool | None]:
     """The rows, or None without labels; and for a file without a header, whether the label comes first."""
-    try:
-        separator = _separator(path)
-        start, first = _first_row(path, separator)
-        if _is_header(first):
-            return _rows(path, separator, start + 1, _named_columns(path, first), first), None
-        if math.isqrt(len(first)) ** 2 == len(first):
-            return None, None
-        image = _square(path, len(first) - 1, _HEADER_HINT)
-        if label_first is None:
-            label_first = _label_is_first(path, separator, start, len(first), classes)
-        label = 0 if label_first else len(first) - 1
-        pixels = [column for column in range(len(first)) if column != label]
-        note = f"labels from the {'first' if label_first else 'last'} column"
-        return _rows(path, separator, start, _Columns(len(first), label, pixels, image, (note,)), None), label_first
-    except (csv.Error, UnicodeError, EOFError, gzip.BadGzipFile, zlib.error) as error:
-        raise InvalidArgument(f"data {path}: not a valid CSV file: {error}", "export or download it again") from None
-
-
-def _lines(path: Path) -> Iterator[str]:
-    with path.open("rb") as plain:
-        file = gzip.GzipFile(fileobj=plain) if plain.peek(2)[:2] == b"\x1f\x8b" else plain
-        begin = file.read(4)
-        file.seek(0)
-        encoding = "utf-8-sig"
-        if begin[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
-            encoding = "utf-16"
-        elif begin == b"PK\x03\x04":
-            raise InvalidArgument(f"data {path}: this is a zip or Excel file", "unpack it, or save it as CSV")
-        # Undecodable bytes are kept, so class names in a legacy encoding stay distinct.
-        with io.TextIOWrapper(file, encoding, errors="backslashreplace") as text:
-            yield from text
-
-
-def _separator(path: Path) -> str:
-    sample = list(islice((line for line in _lines(path) if line.strip()), _SAMPLE_LINES))
-    most = {one: max((line.count(one) for line in sample), default=0) for one in _SEPARATORS}
-    # Titles may contain any character, but far fewer of them than a row has separators.
-    least = max(_COLUMNS_MIN - 1, max(most[one] for one in _SEPARATORS.strip(" ")) // 3)
-    found = next((one for one in _SEPARATORS if most[one] >= least), None)
-    if found is None:
+    if (separator := delimited.regular_separator(path, _COLUMNS_MIN)) is None:
         raise InvalidArgument(
             f"data {path}: found no row of pixels", "expected one image per row, with a label and one column per pixel"
         )
-    return found
+    start, first = _first_row(path, separator)
+    if _is_header(first):
+        return _rows(path, separator, start + 1, _named_columns(path, first), first), None
+    if math.isqrt(len(first)) ** 2 == len(first):
+        return None, None
+    image = _square(path, len(first) - 1, _HEADER_HINT)
+    if label_first is None:
+        label_first = _label_is_first(path, separator, start, len(first), classes)
+    label = 0 if label_first else len(first) - 1
+    pixels = [column for column in range(len(first)) if column != label]
+    note = f"labels from the {'first' if label_first else 'last'} column"
+    return _rows(path, separator, start, _Columns(len(first), label, pixels, image, (note,)), None), label_first
 
 
 def _records(path: Path, separator: str, start: int = 0) -> Iterator[tuple[int, list[str]]]:
     """Line number and cells of each row from line `start` on, without empty rows and trailing empty cells."""
-    for line, text in enumerate(_lines(path), 1):
-        if line < start:
-            continue
-        if '"' in text:
-            cells = next(csv.reader([text.strip(" ")], delimiter=separator, skipinitialspace=True))
-        else:
-            cells = text.split() if separator == " " else text.rstrip("\n").split(separator)
-        while cells and not cells[-1].strip(" \t\xa0\x1a"):
-            cells.pop()
-        if cells:
-            yield line, cells
+    return ((line, delimited.trimmed(cells)) for line, cells in delimited.rows(path, separator) if line >= start)
 
 
 def _first_row(path: Path, separator: str) -> tuple[int, list[str]]:
     """The header, or else the first image. Rows above it are titles: they are much shorter and not mostly numbers."""
-    sample = list(islice(_records(path, separator), _SAMPLE_LINES))
+    sample = list(islice(_records(path, separator), delimited.SAMPLE_ROWS))
     if not sample:
         raise InvalidArgument(f"data {path}: all rows are empty", "check that this is the right file")
     counts = Counter(len(cells) for _, cells in sample if _numbers(cells) >= _COLUMNS_MIN)
@@ -157,7 +113,7 @@ def _is_header(cells: list[str]) -> bool:
 
 
 def _named_columns(path: Path, header: list[str]) -> _Columns:
-    names = [_name(cell) for cell in header]
+    names = [column_name(cell) for cell in header]
     matches = {
         column: match
         for column, name in enumerate(names)
@@ -189,10 +145,6 @@ def _named_columns(path: Path, header: list[str]) -> _Columns:
     if label is not None and names[label] != "label":
         notes.append(f'labels from column "{names[label]}"')
     return _Columns(len(names), label, sorted(places, key=places.__getitem__), (height, width), tuple(notes))
-
-
-def _name(cell: str) -> str:
-    return cell.strip(" \t\xa0\ufeff#'\"").lower()
 
 
 def _square(path: Path, pixels: int, hint: str) -> tuple[int, int]:
@@ -243,7 +195,7 @@ def _rows(path: Path, separator: str, start: int, columns: _Columns, header: lis
                 raise InvalidArgument(f"data {path}: more than {BYTES_MAX} pixels", "use fewer rows")
             if len(pending) * len(values) >= _VALUES_AT_ONCE:
                 blocks.append(_block(pending, columns.image))
-        elif header is None or list(map(_name, cells)) != list(map(_name, header)):
+        elif header is None or list(map(column_name, cells)) != list(map(column_name, header)):
             unreadable.append(f"line {line}")
     if pending:
         blocks.append(_block(pending, columns.image))

@@ -21,10 +21,10 @@ RATINGS = [(str(user), str(10 * user), user / 2) for user in range(1, 7)]
 def read(tmp_path_factory):
     read_ratings, path = runpy.run_path(str(EXAMPLE))["read_ratings"], tmp_path_factory.mktemp("ratings") / "file"
 
-    def read(header, line, encoding="utf-8"):
+    def read(header, line, encoding="utf-8", **options):
         lines = (line.format(u=u, i=i, r=r, comma=str(r).replace(".", ",")) for u, i, r in RATINGS)
         path.write_bytes((header + "".join(lines)).encode(encoding))
-        return read_ratings(path)
+        return read_ratings(path, **options)
 
     return read
 
@@ -36,6 +36,9 @@ def read(tmp_path_factory):
         ("", "{u}::{i}::{r}::881250949\n"),
         ("userId,movieId,rating,timestamp\n", "{u},{i},{r},881250949\n"),
         ("My ratings\r\n\r\nRating;Movie ID;User ID\r\n", '{comma};"{i}";{u},0\r\n', "utf-16"),
+        ('"User-ID";"ISBN";"Book-Rating"\n', '"{u}";"{i}";"{r}"\n'),
+        (",user_age,user_id,business_id,start_time,stars,review\n", '0,31,{u},{i},17,{r},"Good.\nAgain."\n'),
+        ("userId,movieId,rating,genres\n", "{u},{i},{r},Action|Comedy|Drama\n"),
     ],
 )
 def test_ratings_are_read_as_people_save_them(read, form):
@@ -46,6 +49,21 @@ def test_ratings_are_read_as_people_save_them(read, form):
 def test_a_line_that_would_be_misread_is_named(read, form):
     with pytest.raises(ValueError, match="line 2"):
         read(*form)
+
+
+@pytest.mark.parametrize(
+    ("header", "options"),
+    [
+        (",who,what,rating\n", {"chosen": {"user": "who", "item": "what"}}),
+        (",0,1,2\n", {"chosen": {"user": "0", "item": "1", "rating": "2"}}),
+        ("movie,user,movie_id,rating\n", {"chosen": {"item": "movie_id"}}),
+        ("", {"positions": [2, 3, 4]}),
+    ],
+)
+def test_columns_are_never_guessed(read, header, options):
+    with pytest.raises(ValueError, match="by its name"):
+        read(header, "5,{u},{i},{r}\n")
+    assert read(header, "5,{u},{i},{r}\n", **options) == RATINGS
 
 
 @pytest.mark.timeout(300)

@@ -58,6 +58,7 @@ CSV: dict[str, str | bytes] = {
     "empty rows": text().replace("\n", "\n\n" + "," * 64 + "\n"),
     "title": "Digits; exported on 1 May, 2024" + "," * 63 + "\n\n" + text(),
     "quoted": text([[f'"{one}"' for one in row] for row in TABLE]),
+    "quoted line breaks": text([[*row, '"a\n1,2"' if place else "note"] for place, row in enumerate(TABLE)]),
     "reversed columns": text([row[::-1] for row in TABLE]),
     "pandas index": text([[str(place - 1) if place else "", *row] for place, row in enumerate(TABLE)]),
     "pandas column numbers": text([["label", *map(str, range(64))], *TABLE[1:]]),
