@@ -32,7 +32,7 @@ from paramserver.worker.arguments import Rank, check_rank, given_fields, parse_s
 from paramserver.worker.calls import SPAWN_HINT, Calls, forked_after_connecting
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions
-from paramserver.worker.cluster.catalogue import Catalogue
+from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster, Discovery, Watchers
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Route, Routes
@@ -175,6 +175,7 @@ class Client(ClientLocks, ModelAdmin):
         self._lock = threading.Lock()
         self._models: list[Model] = []
         self._loads = set()
+        self._opening: dict[int, asyncio.Lock] = {}
         self._file: sessions.SessionFile | None = None
         self._make_network = network
         self._policy = policy
@@ -445,6 +446,12 @@ class Client(ClientLocks, ModelAdmin):
                 if rank is not None:
                     check_rank(rank, described.spec)
                 described = await initializer.run(described, None)
+            if rank != "any" or self._file is None:
+                return await opened(described)
+            async with self._opening.setdefault(described.model, asyncio.Lock()):  # One handle regains the stored rank.
+                return await opened(described)
+
+        async def opened(described: Description) -> Model:
             try:
                 await handle.open(
                     described,
@@ -481,11 +488,9 @@ class Client(ClientLocks, ModelAdmin):
     def _rank_before(self, name: str) -> int | None:
         """The rank that this session had in an earlier process, as far as its file tells."""
         same = composed(name)
-        if self._file is None or composed(self._file.session.model) != same:
-            return None
-        if any(composed(one.name) == same for one in self._models):
-            return None
-        return self._file.session.rank
+        with self._lock:
+            is_open = any(composed(one.name) == same for one in self._models)
+        return None if self._file is None or is_open else self._file.rank_in(name)
 
     # --- the end
 

@@ -192,6 +192,9 @@ class Catalogue:
         self._session_id = 0
         self._turn = asyncio.Lock()
         self._opening = asyncio.Lock()
+        self.choosing_rank = asyncio.Lock()
+        self.chosen_ranks: set[tuple[int, int]] = set()
+        """(model, rank) that calls of this client have chosen and are claiming."""
         self._spec: tuple[bytes, ModelSpec] | None = None
         """The spec that was described last, after its bytes."""
 

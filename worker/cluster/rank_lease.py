@@ -34,19 +34,27 @@ T = TypeVar("T")
 
 async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[int], Awaitable[T]]) -> T:
     """Claim a rank that nobody holds, if possible one that nobody ever held: a worker that stands still may come back
-    to its own. Raises ResourceExhausted when there is none."""
+    to its own. Raises ResourceExhausted when there is none.
+
+    The servers let a session take over its own rank, so calls of one client must avoid each other's choices."""
     for _ in range(CLAIMS_MAX):
-        described = await catalogue.describe_again(model)
-        free = [one for one in described.ranks if not one.held]
+        async with catalogue.choosing_rank:
+            chosen = set(catalogue.chosen_ranks)  # The description may not yet show these as held.
+            described = await catalogue.describe_again(model)
+        free = [one for one in described.ranks if not one.held and (model.model, one.rank) not in chosen]
         if not free:
             raise ResourceExhausted(
                 f"model {model.spec.name!r} has {len(described.ranks)} workers, which is its maximum",
                 "a rank becomes free when its worker leaves or its lease expires",
             )
+        rank = min(free, key=lambda one: one.lease_epoch).rank
+        catalogue.chosen_ranks.add((model.model, rank))
         try:
-            return await claim(min(free, key=lambda one: one.lease_epoch).rank)
+            return await claim(rank)
         except RankTaken:
             continue  # somebody else was quicker
+        finally:
+            catalogue.chosen_ranks.discard((model.model, rank))
     raise ResourceExhausted("no rank was free", "try again")
 
 

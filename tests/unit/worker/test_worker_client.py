@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -337,6 +338,34 @@ def test_a_worker_that_names_no_rank_takes_a_free_one(tmp_path: Path) -> None:
         one._file.close()
         with client_of(cluster, session_file=path) as again:  # the first was killed
             assert model_of(again, rank="any", ranks=2, mode=mode).rank == 1, "the one that its session noted last"
+
+
+def test_models_that_are_opened_at_once_regain_their_ranks_after_a_restart(tmp_path: Path) -> None:
+    def ranks(client: paramserver.Client) -> list[int | None]:
+        def opened(name: str) -> int | None:
+            options: dict[str, Any] = {"optimizer": paramserver.sgd(0.5), "mode": paramserver.bsp(elastic=True)}
+            return client.model(name, SHAPES, initial=initial(), rank="any", ranks=2, **options).rank
+
+        with ThreadPoolExecutor(4) as pool:
+            return list(pool.map(opened, ["actor", "critic", "target", "reward"]))
+
+    cluster, path = FakeCluster(), tmp_path / "w.session"
+    with client_of(cluster, session_file=path) as killed:
+        assert ranks(killed) == [0] * 4
+        killed._file.close()
+        with client_of(cluster, session_file=path) as again:
+            assert ranks(again) == [0] * 4
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_handles_that_are_opened_at_once_get_different_ranks(tmp_path: Path, restarted: bool) -> None:
+    cluster, path = FakeCluster(), tmp_path / "w.session" if restarted else None
+    options: dict[str, Any] = {"rank": "any", "ranks": 8, "mode": paramserver.bsp(elastic=True)}
+    with client_of(cluster, session_file=path) as first:
+        model_of(first, **options)
+    with client_of(cluster, session_file=path) as client, ThreadPoolExecutor(8) as pool:
+        models = list(pool.map(lambda _: model_of(client, **options), range(8)))
+        assert sorted(model.rank for model in models) == list(range(8))
 
 
 def test_fixed_ranks_are_named() -> None:
