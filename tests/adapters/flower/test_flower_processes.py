@@ -88,7 +88,7 @@ def test_killing_the_server_app_and_a_server_changes_no_bit(cluster, flower, tmp
 
     before = run(flower, tmp_path / "killed", lambda events: len(events) == 2, **config, pause_in=2)
     os.kill(before[-1]["pid"], signal.SIGKILL)
-    victim = cluster.await_leaders([0])[0]
+    victim = cluster.await_leaders([0], PATIENT_S)[0]
     cluster.kill(victim)
     after = run(flower, tmp_path / "resumed", finished, **config)
     cluster.restart(victim)

@@ -30,7 +30,7 @@ def servers():
 
 @pytest.fixture
 def client(servers):
-    with paramserver.connect(servers) as connected:
+    with paramserver.connect(servers, timeout=100) as connected:
         yield connected
 
 

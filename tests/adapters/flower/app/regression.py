@@ -9,6 +9,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp, strategy
 
+PATIENT_S = 300
 client = ClientApp()
 server = ServerApp()
 
@@ -37,6 +38,7 @@ def train(message, context):
 
 @server.main()
 def main(grid, context):
+    import paramserver
     from paramserver.flower import Durable
 
     config = context.run_config
@@ -55,10 +57,8 @@ def main(grid, context):
 
     rounds = []
     options = {"fraction_train": 0.67, "fraction_evaluate": 0.0, "min_available_nodes": 3}
-    durable = Durable(
-        getattr(strategy, config["strategy"])(train_metrics_aggr_fn=aggregated, **options),
-        config["name"],
-        seed=config["seed"],
-    )
-    result = durable.start(grid, initial(), config["rounds"], train_config=ConfigRecord({"lr": 0.05}))
+    inner = getattr(strategy, config["strategy"])(train_metrics_aggr_fn=aggregated, **options)
+    with paramserver.connect(timeout=PATIENT_S) as servers:
+        durable = Durable(inner, config["name"], servers=servers, seed=config["seed"], wait=PATIENT_S)
+        result = durable.start(grid, initial(), config["rounds"], train_config=ConfigRecord({"lr": 0.05}))
     report(final=[array.tobytes().hex() for array in result.arrays.to_numpy_ndarrays()])
