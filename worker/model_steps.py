@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from paramserver.wire.codecs import Codec
 from paramserver.wire.frames import SKIPPED, PushKind
 from paramserver.wire.layout import Flat, Layout
 from paramserver.wire.listing import listed
@@ -39,11 +40,11 @@ from paramserver.worker.param_groups import Hyperparameters, plan_of
 from paramserver.worker.pull.destination import Delivery, Target
 from paramserver.worker.pull.parts import Part
 from paramserver.worker.push.block_progress import BlockProgress
-from paramserver.worker.push.control import StepControl
+from paramserver.worker.push.control import NO_CHECKSUM, Selection, StepControl
 from paramserver.worker.push.gradients import GradientPreparer, PreparedGradient
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.tables.gradient import NO_ROWS, Payloads, Rows, checked_rates
-from paramserver.worker.tensors import Pushed, Tensors
+from paramserver.worker.tensors import Pushed, StagedWeights, Tensors
 from paramserver.worker.transport.retry import Budget, check_timeout
 
 T = TypeVar("T")
@@ -57,6 +58,16 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
         f"nothing to train: model {name!r} is at {unit} {step} of {until} already. "
         f"To continue, request more {unit}s; {start_over(name, servers)}"
     )
+
+
+class SelectedWeights(StagedWeights):
+    """An `out` that keeps the weights from step to step, so that a step transfers only what `selection` names."""
+
+    __slots__ = ("selection",)
+
+    def __init__(self, layout: Layout, values: Flat) -> None:
+        super().__init__(layout, values)
+        self.selection = Selection()
 
 
 class Steps:
@@ -75,6 +86,7 @@ class Steps:
         self._handover: Handover | None = None
         """The step that was begun and is not finished yet."""
         self._given: Tensors | None = None
+        self._selected: Codec | None = None
         self._delivery: Delivery | None = None
         """How the weights after the step in flight get into the caller's `out`."""
 
@@ -205,7 +217,7 @@ class Steps:
                 raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {current}")
             budget = self._step_budget(timeout)
             target, delivery = self._pulls.target(out, None)
-            control, given = self._control(hyperparameters, table_rates), self._handle.preparer.buffers(buffers)
+            control, given = self._control(hyperparameters, table_rates, out), self._handle.preparer.buffers(buffers)
             taken = prepare(current)
             if isinstance(out, Tensors) and out.flat is taken.gradient:
                 raise InvalidArgument("out is the gradient's own buffer", "pass another one")
@@ -278,7 +290,7 @@ class Steps:
                 self._given = Tensors(self.layout)
             if out is self._given:
                 raise InvalidArgument("out is the gradient's own buffer", "pass another one")
-            control = self._control(hyperparameters, table_rates, hold=hold and self._handle.preparer.piecewise)
+            control = self._control(hyperparameters, table_rates, out, hold=hold and self._handle.preparer.piecewise)
             opened = Handover(self._handle, self, self._given, control, target)
 
             async def work() -> Handover:
@@ -336,6 +348,13 @@ class Steps:
             self._handle.preparer.accumulate(gradients, weight)
             return self._handle.preparer.accumulated
 
+    def select(self, codec: Codec | None) -> None:
+        """Prepare for steps whose `out` is a `SelectedWeights`. They receive weights in `codec`; None uses the
+        handle's. Pull the weights between this call and the next step."""
+        engine = self._handle.engine
+        self._selected = codec or engine.weights_codec
+        self.result(self._handle.calls.start(engine.select(self._selected), None, "selecting blocks"))
+
     def result(self, future: Future[T]) -> T:
         """Wait for a call. Unlike `Future.result`, an interruption ends the call."""
         return self._handle.calls.result(future)
@@ -370,6 +389,8 @@ class Steps:
     def reopen(self, described: Description, timeout: float | None) -> None:
         """Continue with the same rank in the generation that has replaced this handle's."""
         self._handle.reopen(described, timeout)
+        if self._selected is not None:
+            self.select(self._selected)
         self.pending = self._handover = None
         self.pushed = 0
 
@@ -385,6 +406,7 @@ class Steps:
         self,
         hyperparameters: Hyperparameters | None,
         table_rates: Mapping[str, float] | None = None,
+        out: Mapping[str, Any] | None = None,
         *,
         hold: bool = False,
     ) -> StepControl:
@@ -392,7 +414,12 @@ class Steps:
         engine, plan = self._handle.engine, self._handle.plan
         if table_rates is not None:
             plan = replace(plan, table_rates=checked_rates(engine.model.spec, table_rates))
-        return StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
+        control = StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
+        if isinstance(out, SelectedWeights):
+            control.selection = out.selection
+        elif engine.step_codec is not engine.weights_codec:  # this caller expects weights that are not rounded
+            control.selection.kept = dict.fromkeys(range(engine.layout.blocks), NO_CHECKSUM)
+        return control
 
     def _submitted(
         self,
@@ -560,11 +587,19 @@ class Handover:
             if timeout is not None:
                 check_timeout(timeout, f"step {self.step}")
             self._buffer_values = self._preparer.buffers(buffers)
-            for name in self._missing:
-                self.buffer.flat[self._places[name]] = 0
             self._empty.update(self._pieces.empty)
+            for name in self._missing:
+                self._clear(self._places[name])
             self._finished = True
             return self._steps._finish(self, timeout)
+
+    def _clear(self, place: slice) -> None:
+        """Zero a missing tensor in the blocks that it shares with others. Its remaining blocks are not sent."""
+        layout = self._engine.layout
+        blocks = layout.blocks_of(place)
+        for block in {blocks[0], blocks[-1]} - self._empty:
+            bounds = layout.block_slice(block)
+            self.buffer.flat[max(place.start, bounds.start) : min(place.stop, bounds.stop)] = 0
 
     def _arrays(self) -> Mapping[str, Any]:
         """The tensors that were put, as `push_pull` takes them."""

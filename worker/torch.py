@@ -56,6 +56,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         timeout: float | None = None,
         max_grad_norm: float | None = None,
         process_group: ProcessGroup | None = None,
+        store_frozen: bool = True,
         **options: Any,
     ) -> None:
         """Open or create the model, take a rank, and set the module to the model's weights: at first those of rank 0.
@@ -81,18 +82,22 @@ class DistributedOptimizer(torch.optim.Optimizer):
             max_grad_norm: clip the mean gradient to this global norm. `grad_norm` then reports the norm.
             process_group: the processes that together are one rank, all of which make the same calls. `rank` and
                 `ranks` then count groups. None uses the group of a DDP or FSDP2 module, and otherwise one process.
+            store_frozen: whether a new model stores the parameters that are frozen now. They are then transferred once,
+                and again only when they change. With False they stay on the workers, which must all have the same
+                values and never change them, and checkpoints and subscribers get only the other tensors.
             **options: those of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
                 block_bytes, initial_rows, reject_norm, and clip_norm, which clips each rank's own gradient.
 
         Raises:
             InvalidArgument: the optimizer, an option or a tensor is not supported. The error names it.
             SpecMismatch: the model exists with other tensors, groups or ranks.
+            FailedPrecondition: a frozen parameter that the model does not store has other values on this worker.
             RankTaken: another running worker holds the rank.
             Unavailable: no server responds.
             DeadlineExceeded: the model did not get its initial weights in time.
         """
         options |= {"name": name, "servers": servers, "rank": rank, "ranks": ranks, "overlap": overlap}
-        options |= {"unused": unused, "timeout": timeout, "max_grad_norm": max_grad_norm}
+        options |= {"unused": unused, "timeout": timeout, "max_grad_norm": max_grad_norm, "store_frozen": store_frozen}
         participant: Participant
         # The released versions treat each process as a rank if a subclass is given a DDP module.
         if process_group is not None or (type(self) is DistributedOptimizer and is_distributed(named_parameters)):

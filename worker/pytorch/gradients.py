@@ -20,7 +20,7 @@ from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.futures import Future
-from paramserver.worker.model_steps import Handover, Steps
+from paramserver.worker.model_steps import Handover, SelectedWeights, Steps
 from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
 from paramserver.worker.pytorch.settings import Settings
 from paramserver.worker.pytorch.tables import ModuleTables
@@ -54,7 +54,7 @@ class Gradients:
         parameters: Mapping[str, torch.nn.Parameter],
         tables: ModuleTables,
         settings: Settings,
-        out: Tensors,
+        out: SelectedWeights,
         *,
         watch: bool,
     ) -> None:
@@ -257,6 +257,8 @@ class Gradients:
                 self._views[name].zero_()
             else:
                 self._views[name].copy_(_dense(name, gradient))
+                if gradient.dtype is not self._parameters[name].dtype:  # `grad_dtype` allows that
+                    self._out.selection.codecs.clear()
 
 
 def _dense(name: str, gradient: torch.Tensor) -> torch.Tensor:

@@ -6,13 +6,13 @@ order, which move gradients into the copy and weights out of it, one tensor at a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.changes import Changes
 from paramserver.worker.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.pytorch.process_group import TorchGroup, local_part, reshard
 
@@ -49,8 +49,10 @@ class Mirror:
         self.module = module_of(
             (one, copy) for name, copy in self._copies.items() for one in (name, *tensors.aliases[name])
         )
-        self._known: dict[str, Fingerprint] = {}
-        self._accept()
+        self._changes = Changes(tensors.__getitem__)
+        self._changes.accept(tensors)
+        self._taken: set[str] = set()
+        """The tensors that some process has changed since `give_weights`."""
 
     def groups_like(self, groups: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
         """The optimizer's groups with the copy's parameters."""
@@ -62,13 +64,7 @@ class Mirror:
         return local_part(self._tensors[name])
 
     def changed_buffers(self) -> list[str]:
-        return [name for name in self._tensors.buffers if self._differs(name)]
-
-    def _differs(self, name: str) -> bool:
-        return not same(self._known[name], fingerprint(self.tensor(name)))
-
-    def _accept(self) -> None:
-        self._known = {name: fingerprint(self.tensor(name)) for name in self._tensors}
+        return self._changes.among(self._tensors.buffers)
 
     @torch.no_grad()
     def take_changes(self) -> None:
@@ -76,9 +72,10 @@ class Mirror:
 
         def changed() -> list[str]:
             self._tensors.check_unchanged()
-            return [name for name in self._tensors if self._differs(name)]
+            return self._changes.among(self._tensors)
 
         wanted = {name for names in self._group.collect(changed) for name in names}
+        self._taken |= wanted
         for name in filter(wanted.__contains__, self._tensors):
             if (whole := self._group.gather(self._tensors[name])) is not None:
                 self._copies[name].copy_(whole)
@@ -99,13 +96,19 @@ class Mirror:
         for name, parameter in self.parameters.items():
             whole = None if parameter.grad is None else self._group.gather(parameter.grad)
             if self._group.leads:
+                self._copies[name].requires_grad_(parameter.requires_grad)
                 self._copies[name].grad = None if whole is None else whole.to_dense().clone()
 
-    def give_weights(self) -> None:
+    def give_weights(self, untouched: Collection[str] = ()) -> None:
+        """`untouched`: the tensors of the copy that the step has not changed."""
         reshard(self._tensors.module)
-        for name in self._tensors:
+        resting = set(untouched) - self._taken
+        given = [name for name in self._tensors if name not in resting]
+        for name in given:
             self._group.scatter(self._tensors[name], self._copies.get(name))
-        self._accept()
+        self._changes.accept(given)
+        self._changes.begin_step(resting)
+        self._taken = set()
 
 
 def settings_of(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -103,7 +103,7 @@ class MultiProcess(Participant):
         except Exception as error:
             self._in_flight = not isinstance(error, RuntimeError) and self._group.decide(lambda: self._inner.waiting)
             raise
-        self._mirror.give_weights()
+        self._mirror.give_weights(self._group.decide(lambda: list(self._inner.transfer.untouched)))
         self.gradients.discard()
         self._in_flight, self.started = False, True
         return True

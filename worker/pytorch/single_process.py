@@ -23,7 +23,7 @@ from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model, steps_of
-from paramserver.worker.pytorch import loading
+from paramserver.worker.pytorch import frozen, loading
 from paramserver.worker.pytorch.connection import Connection
 from paramserver.worker.pytorch.gradients import Gradients, Scaling
 from paramserver.worker.pytorch.hyperparameters import to_torch
@@ -32,10 +32,11 @@ from paramserver.worker.pytorch.process_group import wrappers_around
 from paramserver.worker.pytorch.settings import Settings
 from paramserver.worker.pytorch.tables import ModuleTables
 from paramserver.worker.pytorch.tracking import Tracker
+from paramserver.worker.pytorch.transfer import Transfer
 from paramserver.worker.pytorch.ungrouped import Ungrouped
 from paramserver.worker.pytorch.weights import Weights, named_groups
 from paramserver.worker.spec import Asynchronous
-from paramserver.worker.tensors import StagedWeights, Tensors
+from paramserver.worker.tensors import Tensors
 
 log = logging.getLogger("paramserver")
 
@@ -55,6 +56,7 @@ class SingleProcess(Participant):
         overlap: bool,
         unused: str | None = None,
         timeout: float | None = None,
+        store_frozen: bool = True,
         **options: Any,
     ) -> None:
         """`owner` is the optimizer that the script calls. `DistributedOptimizer` documents the other arguments."""
@@ -62,7 +64,7 @@ class SingleProcess(Participant):
         source: Any = named_parameters if isinstance(named_parameters, torch.nn.Module) else _listed(named_parameters)
         self._asynchronous = isinstance(options.get("mode"), Asynchronous)
         needs_groups = options["max_grad_norm"] is not None or self._asynchronous or not _is_pairs(source)
-        if isinstance(optimizer, OptimizerSpec) and needs_groups:
+        if isinstance(optimizer, OptimizerSpec) and (needs_groups or not store_frozen):
             groups, source = named_groups(source)
             optimizer = to_torch(optimizer, groups)
         if isinstance(optimizer, OptimizerSpec):
@@ -82,17 +84,17 @@ class SingleProcess(Participant):
             connection = Connection(servers, timeout, settings.TIMEOUT_S)
             undo.callback(connection.close)
             self.client = connection.client
+            if settings.grouped:
+                names = self._weights.frozen()
+                self._weights.keep_local(frozen.local_names(self.client, options["name"], names, store_frozen, timeout))
             self.model = self._open_model(**options)
             undo.callback(self.model.close)
             self._steps = steps = steps_of(self.model)
-            # Weights are received directly into this. Only `_copy_in` reads it, when it is complete.
-            self._received = StagedWeights(steps.layout, self.model.pull(timeout=timeout).flat)
-            self._views = {one: torch.from_numpy(array) for one, array in self._received.items()}
+            self.transfer = Transfer(self.model, self._weights, options, timeout)
             self._opened_at = self.model.step
-            self._copy_in()
             watch = overlap and not self._asynchronous and (steps.preparer.piecewise or settings.grouped)
             self.gradients = Gradients(
-                steps, self._weights.parameters, self._tables, settings, self._received, watch=watch
+                steps, self._weights.parameters, self._tables, settings, self.transfer.out, watch=watch
             )
             undo.enter_context(self._tables.attach(self._read_rows, self.gradients.note))
             self._closing = undo.pop_all()
@@ -103,13 +105,14 @@ class SingleProcess(Participant):
     def _open_model(self, name: str, rank: Any, ranks: int | None, **options: Any) -> Model:
         rank, ranks = rank_from_environment(rank, ranks)
         tensors, rows = self._weights.specs(), options.pop("initial_rows", None)
+        marks = {one: frozen.mark(one, tensor) for one, tensor in self._weights.local.items()}
         if "tables" in options:
             raise InvalidArgument("tables= is not an option", "put a paramserver.torch.Embedding into the module")
 
         def open_with(found: ModelSpec | None = None, **optimizers: Any) -> Model:
             return self.client.model(
                 name,
-                tensors,
+                frozen.tensors_for(tensors, marks, found),
                 ranks=ranks,
                 rank=rank,
                 initial=self._weights.values if rank in (0, "any") else None,
@@ -144,7 +147,7 @@ class SingleProcess(Participant):
                 return False
             gradients.waiting = True
             future.result()
-            self._copy_in()  # before the step counts as done: if this fails, or Ctrl-C ends it, step() does it again
+            self.transfer.copy_step()  # before the step is done: after an error or Ctrl-C, step() does it again
         except BaseException:
             if not gradients.waiting:
                 gradients.discard()
@@ -178,9 +181,6 @@ class SingleProcess(Participant):
         if self.tracker is not None:
             self.tracker.before_step()
         return gradients.send(scaling, buffers, timeout)
-
-    def _copy_in(self) -> None:
-        self._weights.copy_in(self._views)
 
     def _warn_if_identical(self) -> None:
         model = self.model
@@ -223,11 +223,11 @@ class SingleProcess(Participant):
         model = self.model
         try:
             if not self._asynchronous:  # otherwise the blocks share no earlier version, and the newest weights serve
-                model.pull(version=model.step - 1, out=self._received, timeout=self._timeout)
+                model.pull(version=model.step - 1, out=self.transfer.out, timeout=self._timeout)
         except Gone:
             message = "step %d is repeated to restore the tracked state; its loss differs because its weights are gone"
             log.warning(message, model.step - 1)
-        self._copy_in()
+        self.transfer.copy_all()
         self._steps.repeat_last_step()
         self.gradients.replaying = True
 
@@ -276,12 +276,13 @@ class SingleProcess(Participant):
             if self.tracker is not None:
                 self.tracker.wait()
             loading.make_initial(self.client, model, weights, self._timeout)
-            weights.accept(parameters)
+            weights.changes.accept(parameters)
+            self.transfer.plan()
             if self.tracker is not None:
                 self.tracker.store_again()
             return buffers
         if may_restore and loading.were_loaded_before(model, weights, parameters, self._timeout):
-            self._copy_in()
+            self.transfer.copy_all()
             return []
         raise loading.changed_error(parameters, model.step)
 
@@ -290,8 +291,8 @@ class SingleProcess(Participant):
             raise FailedPrecondition(f"step {self.model.step} is in flight", "step() first")
         self.gradients.withdraw(self._timeout)
         if not self.gradients.replaying:
-            self.model.pull(out=self._received, timeout=self._timeout)
-        self._copy_in()
+            self.model.pull(out=self.transfer.out, timeout=self._timeout)
+        self.transfer.copy_all()
 
     @torch.no_grad()
     def broadcast_buffers(self, module: torch.nn.Module) -> None:

@@ -2,14 +2,15 @@
 
 Trained parameters change only in `copy_in`; any other change is detected before the next step is submitted. The other
 tensors of a module, its buffers and the parameters outside the optimizer, are stored as buffers: the servers take the
-values of the lowest rank, as DistributedDataParallel takes those of rank 0.
+values of the lowest rank, as DistributedDataParallel takes those of rank 0. Frozen parameters may
+instead stay on the workers (`frozen.py`), and must then never change.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,7 +21,8 @@ from paramserver.wire.listing import listed
 from paramserver.wire.spec import TensorSpec
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
-from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.changes import Changes
+from paramserver.worker.pytorch.frozen import not_stored_error
 from paramserver.worker.pytorch.process_group import is_sharded
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -52,7 +54,7 @@ class Weights:
                 f"{len(missing)} parameters of the optimizer are not in the module",
                 "pass a module that contains all of them, such as a torch.nn.ModuleDict",
             )
-        self.placeholders = tables
+        self.placeholders, self._grouped = tables, groups is not None
         placeholders = set(map(id, tables))
         found = {name: one for name, one in found.items() if id(one) not in placeholders}
         trained = [(name, one) for name, one in found.items() if groups is None or id(one) in group_of]
@@ -68,8 +70,9 @@ class Weights:
                 "the submodule that contains the tables",
             )
         self._ids = frozenset(map(id, self.parameters.values()))
-        self._known: dict[str, Fingerprint] = {}
-        """Of the values that were copied in last."""
+        self.local: dict[str, torch.Tensor] = {}
+        """The frozen parameters that the servers do not store."""
+        self.changes = Changes(self.tensor)
         _open.add(self)
 
     def _collect(self, module: torch.nn.Module) -> dict[str, Any]:
@@ -92,16 +95,50 @@ class Weights:
         _open.discard(self)
 
     def specs(self) -> list[TensorSpec]:
-        """The last layer comes first: its gradient is ready first, and blocks are sent in this order."""
+        """The last layer comes first: its gradient is ready first, and blocks are sent in this order.
+
+        With parameter groups, frozen parameters and those of a rarer type come last, so that they share few blocks with
+        the others. The smallest frozen ones are next to the others, as a tensor in a shared block is copied every step.
+        """
+        frozen = set(self.frozen())
+        elements: Counter[torch.dtype] = Counter()
+        for name in self.parameters.keys() - frozen:
+            elements[self.parameters[name].dtype] += self.parameters[name].numel()
+
+        def place(name: str) -> tuple[bool, int]:
+            tensor = self.tensor(name)
+            if name in frozen:
+                return True, tensor.numel()
+            return False, -elements[tensor.dtype] if name in self.parameters else 0
 
         def spec(name: str, shape: Sequence[int], **role: Any) -> TensorSpec:
             return TensorSpec(name, tuple(shape), aliases=tuple(self._aliases.get(name, ())[1:]), **role)
 
-        trained = [spec(name, one.shape, group=self._groups[name]) for name, one in reversed(self.parameters.items())]
-        return trained + [spec(name, shape, buffer=True) for name, shape in self._buffers.items()]
+        order = list(reversed(self.parameters))
+        if self._grouped:
+            order.sort(key=place)
+        trained = [spec(name, self.parameters[name].shape, group=self._groups[name]) for name in order]
+        return trained + [spec(name, self._buffers[name], buffer=True) for name in sorted(self._buffers, key=place)]
+
+    def frozen(self) -> list[str]:
+        """The stored parameters that do not require a gradient now."""
+        others = (name for name in self._buffers if isinstance(self.tensor(name), torch.nn.Parameter))
+        return [name for name in (*self.parameters, *others) if not self.tensor(name).requires_grad]
+
+    def keep_local(self, names: Collection[str]) -> None:
+        """Leave these frozen parameters out of the model. Raises InvalidArgument."""
+        if names and self.parameters.keys() <= set(names):
+            raise InvalidArgument("store_frozen=False would store no parameter", "unfreeze the trained ones first")
+        for name in names:
+            self.local[name] = self.tensor(name)
+            self.parameters.pop(name, None)
+            self._buffers.pop(name, None)
+        self.changes.accept(names)
 
     def tensor(self, name: str) -> torch.Tensor:
-        return self.parameters[name] if name in self.parameters else getattr(*self._places[name])
+        if name in self.parameters:
+            return self.parameters[name]
+        return getattr(*self._places[name]) if name in self._places else self.local[name]
 
     def values(self, names: Iterable[str] | None = None) -> dict[str, npt.NDArray[np.float32]]:
         """Tensors as float32 on the host; None: all. Raises InvalidArgument for values that float32 cannot hold."""
@@ -109,38 +146,38 @@ class Weights:
         return {name: _as_float32(name, self.tensor(name).detach().cpu()) for name in names}
 
     @torch.no_grad()
-    def copy_in(self, views: Mapping[str, torch.Tensor]) -> None:
-        """Set all tensors to the servers' values."""
+    def copy_in(self, views: Mapping[str, torch.Tensor], unchanged: Collection[str]) -> None:
+        """Set the tensors to the servers' values, except those that are known to have them."""
+        parameters = [name for name in self.parameters if name not in unchanged]
+        buffers = [name for name in self._buffers if name not in unchanged]
         try:
             # Ctrl-C cannot interrupt a single call, so all parameters are of one step.
-            if self.parameters:
-                torch._foreach_copy_(list(self.parameters.values()), [views[name] for name in self.parameters])
+            if parameters:
+                torch._foreach_copy_(list(map(self.tensor, parameters)), [views[name] for name in parameters])
         except Exception as error:
             error.add_note("the parameters hold values of two steps now: the same call again copies them all")
             raise
-        for name in self._buffers:
+        for name in buffers:
             if not self._trained_elsewhere(buffer := self.tensor(name)):
                 buffer.data.copy_(views[name])  # `data`: a backward pass that is still to come may have saved it
-        self.accept((*self.parameters, *self._buffers))
-
-    def accept(self, names: Iterable[str]) -> None:
-        """Treat the current values of these tensors as the servers'."""
-        self._known.update((name, fingerprint(self.tensor(name))) for name in names)
+        self.changes.accept((*parameters, *buffers))
 
     def changed(self) -> tuple[list[str], list[str]]:
         """The names of what was changed since `copy_in`: of the parameters that only a step may change, and of the
-        other tensors. Raises FailedPrecondition if a parameter was replaced or a tensor has another shape."""
+        other tensors. Raises FailedPrecondition if a parameter was replaced, a tensor has another shape, or a
+        parameter that is not stored is no longer frozen."""
         self._check_replaced()
-        parameters = [name for name in self.parameters if self._differs(name)]
+        if unfrozen := [name for name, one in self.local.items() if id(one) in self._ids and one.requires_grad]:
+            raise not_stored_error(unfrozen, "unfrozen")
+        if changed := self.changes.among(self.local):
+            raise not_stored_error(changed, "changed")
+        parameters = self.changes.among(self.parameters)
         buffers = self.changed_buffers()
-        local = [name for name in buffers if self._needs_gradient(name)]
-        return parameters + local, [name for name in buffers if name not in local]
+        trained = [name for name in buffers if self._needs_gradient(name)]
+        return parameters + trained, [name for name in buffers if name not in trained]
 
     def changed_buffers(self) -> list[str]:
-        return [name for name in self._buffers if self._differs(name)]
-
-    def _differs(self, name: str) -> bool:
-        return not same(self._known[name], fingerprint(self.tensor(name)))
+        return self.changes.among(self._buffers)
 
     def _needs_gradient(self, name: str) -> bool:
         """Whether it is a parameter that may have been trained from this rank's gradients alone."""

@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import paramserver
 from paramserver.torch import DiLoCo, DistributedOptimizer
+from paramserver.worker.pytorch.process_group import TorchGroup
 from tests.adapters.torch.processes import Processes, own_group
 
 PAIRS, SINGLES, UNEVEN, ONE_PAIR = [[0, 1], [2, 3]], [[0], [2]], [[0, 1, 2], [3]], [[0, 1]]
@@ -383,6 +384,45 @@ def test_clipping_by_hand_works_for_one_group_and_is_rejected_for_several(proces
     run["name"] += " alone"
     for one in processes.run(train_steps, layout=ONE_PAIR, kind=kind, clip=True, **run)[:2]:
         close(one["weights"], in_one_process(workers=1)[0])
+
+
+def frozen_net():
+    net = Net()
+    net.first.requires_grad_(False)
+    del net.shift
+    net.shift = 0.25  # as a buffer it would share a block with the frozen layer
+    return net, torch.optim.AdamW([*net.head.parameters(), net.last.bias], lr=0.02)
+
+
+def train_with_frozen_layer(kind, **options):
+    """A stored frozen layer is changed by hand in step 2. Returns the weights, and what the last step broadcast."""
+    worker, group = own_group(PAIRS)
+    net, _ = frozen_net()
+    outer = wrapped(net, kind, group)
+    adamw = torch.optim.AdamW([one for one in net.parameters() if one.requires_grad], lr=0.02)
+    with DistributedOptimizer(adamw, outer, timeout=60, **options) as optimizer:
+        for step in optimizer.model.steps(14):
+            optimizer.zero_grad()
+            if step == 2 and options["store_frozen"]:
+                net.first.weight.data.mul_(0.5)
+            loss_of(outer, worker, step, group).backward()
+            with mock.patch.object(TorchGroup, "scatter", autospec=True, side_effect=TorchGroup.scatter) as scatter:
+                optimizer.step()
+        return whole(net), scatter.call_count
+
+
+@pytest.mark.parametrize(("kind", "store"), [("ddp", True), ("fsdp", True), ("fsdp", False)])
+def test_frozen_parameters_are_not_broadcast_in_every_step(processes, run, kind, store):
+    net, adamw = frozen_net()
+    for step in range(14):
+        adamw.zero_grad()
+        if step == 2 and store:
+            net.first.weight.data.mul_(0.5)
+        (sum(loss_of(net, worker, step) for worker in range(2)) / 2).backward()
+        adamw.step()
+    for weights, broadcasts in processes.run(train_with_frozen_layer, kind=kind, store_frozen=store, **run):
+        close(weights, net.state_dict())
+        assert broadcasts == 3  # the trained parameters
 
 
 def one_rank_per_process(**options):
