@@ -106,6 +106,7 @@ nav:
           - guide/checkpoints.md
           - guide/learning-rate.md
           - guide/partial-gradients.md
+          - guide/frozen.md
           - guide/precision.md
           - guide/asynchronous.md
           - guide/diloco.md

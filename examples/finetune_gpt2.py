@@ -5,6 +5,9 @@
 
 You can kill a worker or a server while it runs, or stop the job and repeat the command: training resumes at the same
 step. The result is written to --output and loads with `AutoModelForCausalLM.from_pretrained`.
+
+With --lora, which needs `pip install peft`, only small adapters are trained and saved. The frozen base model stays on
+the workers.
 """
 
 from __future__ import annotations
@@ -13,9 +16,9 @@ import argparse
 from pathlib import Path
 from pydoc_data.topics import topics
 
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 
-from paramserver.transformers import Trainer, TrainingArguments  # the only change from a script for Transformers
+from paramserver.transformers import Trainer, TrainingArguments  # in place of those of Transformers
 
 
 def main() -> None:
@@ -26,6 +29,7 @@ def main() -> None:
     parser.add_argument("--batch-size", type=int, default=4, help="sequences per worker and step")
     parser.add_argument("--length", type=int, default=128, help="tokens per sequence")
     parser.add_argument("--output", default="gpt2-finetuned", help="the result's directory, which also names the run")
+    parser.add_argument("--lora", action="store_true", help="train LoRA adapters instead of all weights")
     options = parser.parse_args()
 
     text = options.text.read_text(encoding="utf-8") if options.text else "\n".join(topics.values())
@@ -38,13 +42,21 @@ def main() -> None:
     rows = [{"input_ids": sequence, "labels": sequence} for sequence in sequences]
     held_out = min(16, max(1, len(rows) // 10))
 
+    model = AutoModelForCausalLM.from_pretrained(options.model)
+    if options.lora:
+        from peft import LoraConfig, get_peft_model
+
+        set_seed(0)  # the adapters start from random values
+        model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", r=8, fan_in_fan_out=True))
+
     trainer = Trainer(
-        model=AutoModelForCausalLM.from_pretrained(options.model),
+        model=model,
         args=TrainingArguments(
             output_dir=options.output,
             max_steps=options.steps,
             per_device_train_batch_size=options.batch_size,
             per_device_eval_batch_size=options.batch_size,
+            learning_rate=1e-3 if options.lora else 5e-5,
             logging_steps=1,
             eval_on_start=True,
             eval_strategy="steps",
@@ -54,6 +66,7 @@ def main() -> None:
         ),
         train_dataset=rows[held_out:],
         eval_dataset=rows[:held_out],
+        optimizer_options={"store_frozen": False},
     )
     trainer.train()
     trainer.save_model()

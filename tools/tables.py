@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, kernels, protocols, recovery, report
+from benchmarks import export, gallery, kernels, lora, protocols, recovery, report
 from benchmarks.commits import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
@@ -58,6 +58,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "push-pull-terms": lambda: push_pull.table(stored("terms")),
     **{f"diloco-{name}": lambda name=name: diloco.block(name, stored("diloco")) for name in diloco.BLOCKS},
     **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},
+    "lora": lambda: lora.table(stored("lora")),
     "recipe": lambda: recipe.page(stored("recipe")),
     "modes-throughput": lambda: modes.throughput(stored("modes")),
     "modes-tables": lambda: modes.tables(stored("modes")),

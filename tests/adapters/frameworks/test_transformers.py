@@ -234,6 +234,8 @@ def kill_and_run_the_example(directory: Path) -> None:
     sys.argv[1:] = ["--model", str(directory / "tiny"), "--output", str(directory / "tuned")]
     sys.argv += ["--steps", "3", "--length", "16"]
     runpy.run_path(str(ROOT / "examples/finetune_gpt2.py"), run_name="__main__")
+    sys.argv += ["--lora", "--output", str(directory / "adapters")]
+    runpy.run_path(str(ROOT / "examples/finetune_gpt2.py"), run_name="__main__")
 
 
 def test_killed_workers_change_nothing_and_the_example_runs(tmp_path: Path) -> None:
@@ -261,6 +263,9 @@ def test_killed_workers_change_nothing_and_the_example_runs(tmp_path: Path) -> N
         assert json.loads((killed / "trainer_state.json").read_text())["global_step"] == step
     tuned = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "tuned")
     assert not torch.equal(tuned.lm_head.weight, tiny(0.1).lm_head.weight)
+    adapters = load_file(tmp_path / "adapters/adapter_model.safetensors")
+    assert adapters
+    assert all("lora_" in name and tensor.any() for name, tensor in adapters.items())
 
 
 if __name__ == "__main__":
