@@ -234,6 +234,8 @@ class HeartbeatResponse(Message):
     match_index: int
     """Up to here the sender's log is durable and known to equal this leader's; 0 when that is not known."""
     forgetful: bool = False
+    unapplied: int = 0
+    """The entries up to `match_index` that the sender has not applied yet. Safety does not depend on it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -394,6 +396,8 @@ class Status:
     ready_to_serve: bool
     """Leader whose no-op of this term is applied."""
     match: dict[ReplicaId, int] = field(default_factory=dict)
+    unapplied: dict[ReplicaId, int] = field(default_factory=dict)
+    """By peer, from its last response to a heartbeat. It is outdated while the group is quiesced."""
     configuration: Configuration | None = None
     """The one in force: the last in the log, committed or not (bug: configuration_effective_at_apply)."""
     configuration_index: int = 0

@@ -29,6 +29,8 @@ class _Watched:
     well_since_ms: int
     committed: int
     failures: int = 0
+    applying: bool = False
+    """The preferred voter has a backlog to apply. As the leader it would serve nothing until it had finished."""
 
 
 class Preference:
@@ -57,7 +59,7 @@ class Preference:
         for handle in led:
             watched = self._watched[handle.group]
             pause_ms = self._prefer_after_ms << min(watched.failures, BACK_OFF_MAX)
-            if now_ms - watched.well_since_ms >= pause_ms:
+            if now_ms - watched.well_since_ms >= pause_ms and not watched.applying:
                 self._hand_over(handle, watched, now_ms)
                 return
 
@@ -73,6 +75,8 @@ class Preference:
         # Under load the preferred voter always lacks the entries in flight, so it must only hold what was committed at
         # the last check.
         caught_up = status.match.get(preferred, 0) >= watched.committed and status.ready_to_serve
+        applied = status.match.get(preferred, 0) - status.unapplied.get(preferred, 0)
+        watched.applying = applied < watched.committed and not status.quiesced
         watched.committed = status.commit_index
         if not caught_up or (core.transfer_problem(preferred) and not status.transferee):
             watched.well_since_ms = now_ms

@@ -185,7 +185,9 @@ def _encode_heartbeat(message: Heartbeat) -> pb.Heartbeat:
 
 
 def _encode_heartbeat_response(message: HeartbeatResponse) -> pb.HeartbeatResponse:
-    return pb.HeartbeatResponse(round=message.round, match_index=message.match_index, forgetful=message.forgetful)
+    return pb.HeartbeatResponse(
+        round=message.round, match_index=message.match_index, forgetful=message.forgetful, unapplied=message.unapplied
+    )
 
 
 def _encode_node_heartbeat(message: NodeHeartbeat) -> pb.NodeHeartbeat:
@@ -432,6 +434,7 @@ def _decode_heartbeat_response(
         round=answer.round,
         match_index=answer.match_index,
         forgetful=answer.forgetful,
+        unapplied=answer.unapplied,
     )
 
 

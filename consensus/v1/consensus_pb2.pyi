@@ -512,17 +512,21 @@ class HeartbeatResponse(google.protobuf.message.Message):
     ROUND_FIELD_NUMBER: builtins.int
     MATCH_INDEX_FIELD_NUMBER: builtins.int
     FORGETFUL_FIELD_NUMBER: builtins.int
+    UNAPPLIED_FIELD_NUMBER: builtins.int
     round: builtins.int
     match_index: builtins.int
     forgetful: builtins.bool
+    unapplied: builtins.int
+    """entries up to match_index that the sender has not applied yet; older servers send 0"""
     def __init__(
         self,
         *,
         round: builtins.int = ...,
         match_index: builtins.int = ...,
         forgetful: builtins.bool = ...,
+        unapplied: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["forgetful", b"forgetful", "match_index", b"match_index", "round", b"round"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["forgetful", b"forgetful", "match_index", b"match_index", "round", b"round", "unapplied", b"unapplied"]) -> None: ...
 
 global___HeartbeatResponse = HeartbeatResponse
 

@@ -584,6 +584,7 @@ class ReplicaCore(ABC, Generic[E]):
             snapshot_index=log.snapshot_index,
             ready_to_serve=leads and commit.applied >= self._replication.noop_index,
             match={peer: progress.match_index for peer, progress in self._replication.progress.items()},
+            unapplied={peer: progress.unapplied for peer, progress in self._replication.progress.items()},
             configuration=state.membership.configuration,
             configuration_index=state.membership.index,
             forgetful=state.forgetful,

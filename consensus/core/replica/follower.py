@@ -115,6 +115,7 @@ class Follower:
                 round=heartbeat.round,
                 match_index=self.durable_match(),
                 forgetful=state.forgetful,
+                unapplied=max(0, self.durable_match() - self._commit.applied),
             )
         )
 

@@ -42,6 +42,7 @@ class Progress:
         "silence_ms",
         "state",
         "streak",
+        "unapplied",
         "untold_ms",
         "window",
         "window_bytes",
@@ -68,6 +69,8 @@ class Progress:
     def forget(self, next_index: int) -> None:
         """A new term began, or the peer restarted: nothing that it said before counts."""
         self.match_index = 0
+        self.unapplied = 0
+        """The entries that it held but had not applied when it last responded to a heartbeat."""
         self.answered = False
         """It answered since it was last started."""
         self.forgetful = False

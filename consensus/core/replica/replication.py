@@ -265,6 +265,7 @@ class Replication:
         if progress is None:
             return
         progress.round = max(progress.round, min(answer.round, self.round))
+        progress.unapplied = answer.unapplied
         if progress.state is ProgressState.PROBE and progress.probing:
             # The probe, or its answer, may be lost.
             progress.probing = False

@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 from paramserver.consensus.runtime import RuntimeOptions
-from paramserver.consensus.runtime.interface import Committed, Refused, TransferOutcome, Transferred
+from paramserver.consensus.runtime.interface import APPLY_THREAD, Committed, Refused, TransferOutcome, Transferred
 from tests.unit.runtime.cluster import Cluster, Journal, Listener, Node
 
 NEVER = RuntimeOptions(prefer_after_ms=0)
@@ -115,6 +115,20 @@ def test_leader_hands_over_to_the_preferred_one_when_that_has_been_well_for_a_wh
     cluster.run(1500)
     assert led_by(cluster) != 1
     cluster.run(1000)
+    assert led_by(cluster) == 1
+
+
+@pytest.mark.parametrize("after_ms", [100, 1000])
+def test_leadership_returns_only_when_the_preferred_voter_has_applied_its_backlog(after_ms: int) -> None:
+    """It had the whole log, became the leader, and served nothing for as long as it applied that log."""
+    cluster = displaced(RuntimeOptions(prefer_after_ms=after_ms))
+    cluster.nodes[1].threads.held.add(APPLY_THREAD)
+    for _ in range(60):
+        cluster.commit(b"step")
+        cluster.run(50)
+    assert led_by(cluster) != 1
+    cluster.nodes[1].threads.held.clear()
+    cluster.run(500)
     assert led_by(cluster) == 1
 
 
