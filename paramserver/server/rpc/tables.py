@@ -33,6 +33,8 @@ from paramserver.wire.tables.keys import Hashes, check_hashes
 LOOKUP_THREAD = "lookup"
 REQUEST_BYTES_MAX = 8 * (LOOKUP_KEYS_MAX + TABLES_MAX) + 1024
 PAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
+BEHIND_STEPS_MAX = 4
+"""A follower that lacks more steps rejects a lookup, so that the client asks another replica without a timeout."""
 
 
 def check_lookup_bytes(data: bytes) -> None:
@@ -71,6 +73,7 @@ class Lookup:
 
     async def frames(self, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
         """At least one frame, all of one version. Raises `Refusal` and `NoRoom`."""
+        self._reject_if_behind()
         async with contextlib.aclosing(self._puller.frames(self._wanted, time_left_s)) as pulled:
             head = await anext(pulled)
             replica = self._replicas.get(self._wanted.group)
@@ -90,6 +93,12 @@ class Lookup:
                     raise frames
                 for frame in frames:
                     yield frame
+
+    def _reject_if_behind(self) -> None:
+        wanted, replica = self._wanted, self._replicas.get(self._wanted.group)
+        shard = None if replica is None or replica.leading_now else replica.shard(wanted.model)
+        if shard is not None and (version := shard.published[-1].version) + BEHIND_STEPS_MAX < wanted.version:
+            raise Refusal(Reason.NOT_READY, f"this replica is at version {version}, far behind {wanted.version}")
 
     def _checked_keys(self, shard: TableShard) -> tuple[list[Hashes], int]:
         tables = shard.info.create.spec.tables

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import numpy as np
@@ -9,6 +10,7 @@ import pytest
 
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.server.rows import frozen
+from paramserver.server.rpc.tables import Lookup
 from paramserver.server.shard import streams
 from paramserver.server.shard.commands import HoldShard, PinShard, ReviseTables, SetRate, SetView, UnpinShard, encode
 from paramserver.server.shard.kinds import decode
@@ -16,9 +18,10 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Duplicate, RejectReason, Stored, Updated
 from paramserver.server.table.commands import encode_rows
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.checksum import crc32c
 from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason
+from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushKind
 from tests.unit.shard.kit import EPOCH, GROUP, MODEL, Log, Node, Rank, as_entry, flip, update_command, view_of
 from tests.unit.shard.table_state import (
@@ -228,3 +231,13 @@ def test_a_revision_that_changes_nothing_keeps_the_older_format(max_rows, ok):
     node = leading()
     assert node.machine.apply(as_entry(ReviseTables(**OF_MODEL, max_rows=max_rows))).ok == ok
     assert bytes(next(node.machine.snapshot())).startswith(b"PSSHARD\x06")
+
+
+def test_a_follower_that_is_far_behind_rejects_a_lookup_instead_of_waiting():
+    follower = Node(opened_log())
+    follower.log.commit()
+    follower.apply()
+    request = pb.LookupRequest(group=GROUP, **OF_MODEL, block=PART, version=5)
+    with pytest.raises(Refusal, match="at version 0, far behind 5") as refused:
+        asyncio.run(anext(Lookup(request, None, {GROUP: follower.leader}, None).frames(None)))
+    assert refused.value.reason is Reason.NOT_READY
