@@ -95,7 +95,7 @@ MESSAGES = [
     Report(**BASE, content=b"digests"),
     AppendResponse(**BASE, rejected=False, match_index=3, forgetful=True),
     Heartbeat(**BASE, commit=3, round=1, quiesce=True),
-    HeartbeatResponse(**BASE, round=8, match_index=2, forgetful=True),
+    HeartbeatResponse(**BASE, round=8, match_index=2, forgetful=True, unapplied=1),
     CampaignNow(**BASE, last_index=2**40),
     ReadRequest(**BASE, token=77),
     ReadResponse(**BASE, token=77, index=9, age_ms=3),
