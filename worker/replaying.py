@@ -169,8 +169,7 @@ def _sent(layout: Layout, codec: Codec, contributed: Mapping[str, Any], number: 
         return None
     sent = GroupStep(
         step=number,
-        first=0,
-        count=layout.trained_blocks,
+        blocks=range(layout.trained_blocks),
         layout=layout,
         kind=taken.kind,
         gradient=taken.gradient,

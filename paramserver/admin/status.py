@@ -135,6 +135,7 @@ class ShardSnapshot:
     group: int
     first_block: int
     blocks: int
+    stride: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -426,5 +427,5 @@ def _model(message: paramserver_pb2.ModelState) -> ModelSnapshot:
         parameters=message.parameters,
         view=message.view,
         ranks=tuple(RankSnapshot(one.rank, one.lease_epoch, one.held, one.session) for one in message.ranks),
-        shards=tuple(ShardSnapshot(one.group, one.first_block, one.blocks) for one in message.shards),
+        shards=tuple(ShardSnapshot(one.group, one.first_block, one.blocks, one.stride) for one in message.shards),
     )

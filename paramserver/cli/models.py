@@ -173,6 +173,11 @@ def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, o
     }  # fmt: skip
 
 
+def _blocks(numbers: range) -> str:
+    steps = f" in steps of {numbers.step}" if numbers.step > 1 else ""
+    return f"{numbers[0]}..{numbers[-1]}{steps}" if numbers else "-"
+
+
 def _described(model: Description) -> str:
     from paramserver.wire.spec import Mode
 
@@ -200,10 +205,7 @@ def _described(model: Description) -> str:
         "",
         *listing(
             ("group", "blocks"),
-            [
-                (str(one.group), f"{one.first}..{one.first + one.count - 1}" if one.count else "-")
-                for one in model.shards
-            ],
+            [(str(one.group), _blocks(one.numbers)) for one in model.shards],
         ),
         "",
         *listing(("tensor", "shape"), [(escape(one.name), str(one.shape)) for one in spec.tensors[:TENSORS_SHOWN]]),

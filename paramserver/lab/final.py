@@ -17,6 +17,7 @@ from paramserver.admin import status
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
+from paramserver.wire.block_runs import shard_blocks
 from paramserver.wire.identity import ClusterIdentity
 
 PULL_TIMEOUT_S = 10.0
@@ -110,7 +111,7 @@ def _settled(cluster: Cluster, model_name: str, version: int) -> bool:
     states = status.block_states(answers, model.model)
     for shard in model.shards:
         hosts = [node.node for node in nodes if node.group(shard.group) is not None]
-        for block in range(shard.first_block, shard.first_block + shard.blocks):
+        for block in shard_blocks(shard.first_block, shard.blocks, shard.stride):
             copies = states.get((shard.group, block), {})
             if any(node not in copies or copies[node].version < version for node in hosts):
                 return False

@@ -39,13 +39,16 @@ PARTS = "parts"
 DISCARD = "discard parts"
 UNFINISHED = "unfinished steps"
 LOCKS = "locks"
+STRIPES = "stripes"
+"""A server that has it also stages and returns sums."""
 ASYNCHRONOUS = ("asp", "ssp")
 SUMS_ANSWER = "b57621db716ba195e39e699a3d23002f"
 """Of the sum over ranks (`paramserver/wire/tree.py`)."""
 ELASTIC_ANSWER = "a1bc093bcad791dc105338323ae62703"
 """Of the same sum over those that are there."""
 KNOWN_COMMANDS = dict.fromkeys(
-    (PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, *ASYNCHRONOUS), "00000000000000000000000000000001"
+    (PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, *ASYNCHRONOUS),
+    "00000000000000000000000000000001",
 )
 """These compute nothing: that a server says this tells that it knows the commands, and of `PARTS` what they do to the
 parts of one whole."""

@@ -44,7 +44,15 @@ from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.graceful_stop import hand_over
 from paramserver.server.idle_connections import IdleConnections
-from paramserver.server.known_answers import GROUPS, LOCKS, REVISED_TABLES, check_arithmetic, known_answers, needed
+from paramserver.server.known_answers import (
+    GROUPS,
+    LOCKS,
+    REVISED_TABLES,
+    STRIPES,
+    check_arithmetic,
+    known_answers,
+    needed,
+)
 from paramserver.server.observe.contribution import Contribution
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
@@ -498,6 +506,8 @@ class Node:
         if self._parts.catalogue.locks.last_token:
             names.add(LOCKS)
         names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
+        if any(shard.info.create.stride for shard in shards):
+            names.add(STRIPES)
         return names | {GROUPS for shard in shards if shard.extended}
 
     def _specs(self) -> list[ModelSpec]:

@@ -593,22 +593,29 @@ global___ModelSpec = ModelSpec
 
 @typing.final
 class Shard(google.protobuf.message.Message):
+    """A group's blocks of a model. With `stride` 0 they are adjacent. In a striped model they are first_block,
+    first_block + stride, and so on.
+    """
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     GROUP_FIELD_NUMBER: builtins.int
     FIRST_BLOCK_FIELD_NUMBER: builtins.int
     BLOCKS_FIELD_NUMBER: builtins.int
+    STRIDE_FIELD_NUMBER: builtins.int
     group: builtins.int
     first_block: builtins.int
     blocks: builtins.int
+    stride: builtins.int
     def __init__(
         self,
         *,
         group: builtins.int = ...,
         first_block: builtins.int = ...,
         blocks: builtins.int = ...,
+        stride: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "group", b"group"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "group", b"group", "stride", b"stride"]) -> None: ...
 
 global___Shard = Shard
 
@@ -942,7 +949,9 @@ global___OpenSessionResponse = OpenSessionResponse
 
 @typing.final
 class CreateModelRequest(google.protobuf.message.Message):
-    """(session, sequence) make group 0's commands exactly once"""
+    """(session, sequence) make group 0's commands exactly once
+    stripes: the client understands `Shard.stride`. Without it, a new model is not striped and a striped one is rejected.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -950,9 +959,11 @@ class CreateModelRequest(google.protobuf.message.Message):
     SEQUENCE_FIELD_NUMBER: builtins.int
     SPEC_FIELD_NUMBER: builtins.int
     SECRET_FIELD_NUMBER: builtins.int
+    STRIPES_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
+    stripes: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     def __init__(
@@ -962,9 +973,10 @@ class CreateModelRequest(google.protobuf.message.Message):
         sequence: builtins.int = ...,
         spec: global___ModelSpec | None = ...,
         secret: builtins.bytes = ...,
+        stripes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["secret", b"secret", "sequence", b"sequence", "session", b"session", "spec", b"spec"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["secret", b"secret", "sequence", b"sequence", "session", b"session", "spec", b"spec", "stripes", b"stripes"]) -> None: ...
 
 global___CreateModelRequest = CreateModelRequest
 
@@ -1804,10 +1816,12 @@ class LoadModelRequest(google.protobuf.message.Message):
     SPEC_FIELD_NUMBER: builtins.int
     STEP_FIELD_NUMBER: builtins.int
     RATES_FIELD_NUMBER: builtins.int
+    STRIPES_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
     step: builtins.int
+    stripes: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -1821,9 +1835,10 @@ class LoadModelRequest(google.protobuf.message.Message):
         spec: global___ModelSpec | None = ...,
         step: builtins.int = ...,
         rates: collections.abc.Iterable[global___RateFrom] | None = ...,
+        stripes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "spec", b"spec", "step", b"step"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
 
 global___LoadModelRequest = LoadModelRequest
 
@@ -4754,6 +4769,7 @@ class CreateShard(google.protobuf.message.Message):
     FIRST_BLOCK_FIELD_NUMBER: builtins.int
     BLOCKS_FIELD_NUMBER: builtins.int
     PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
+    STRIDE_FIELD_NUMBER: builtins.int
     PART_FIELD_NUMBER: builtins.int
     PARTS_FIELD_NUMBER: builtins.int
     REVISED_FIELD_NUMBER: builtins.int
@@ -4762,6 +4778,7 @@ class CreateShard(google.protobuf.message.Message):
     first_block: builtins.int
     blocks: builtins.int
     placement_epoch: builtins.int
+    stride: builtins.int
     part: builtins.int
     parts: builtins.int
     revised: builtins.bool
@@ -4776,12 +4793,13 @@ class CreateShard(google.protobuf.message.Message):
         first_block: builtins.int = ...,
         blocks: builtins.int = ...,
         placement_epoch: builtins.int = ...,
+        stride: builtins.int = ...,
         part: builtins.int = ...,
         parts: builtins.int = ...,
         revised: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "generation", b"generation", "model", b"model", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "generation", b"generation", "model", b"model", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
 
 global___CreateShard = CreateShard
 
@@ -5708,7 +5726,7 @@ class CatalogueCommand(google.protobuf.message.Message):
     sequence: builtins.int
     secret_digest: builtins.bytes
     placement_rule: builtins.int
-    """of create_model and load_model: 0 even ranges, 1 by bytes; others are refused"""
+    """of create_model and load_model: 0 even ranges, 1 by bytes, 2 stripes; others are refused"""
     @property
     def register_node(self) -> global___RegisterNode: ...
     @property

@@ -272,10 +272,10 @@ _TOO_LONG = "larger than max"
 """gRPC's words for a message beyond its limit, on the way out, in, or unpacked: it never gets through."""
 
 
-def invalid(field: str, expected: str, received: object, *, reason: Reason = Reason.INVALID) -> Refusal:
+def invalid(field: str, expected: str, received: object, *, reason: Reason = Reason.INVALID, hint: str = "") -> Refusal:
     """A refusal that names the field and what was expected."""
     problem = Problem(field, expected, shown(received))
-    return Refusal(reason, str(problem), field=field, expected=expected, received=problem.received)
+    return Refusal(reason, str(problem), field=field, expected=expected, received=problem.received, hint=hint)
 
 
 def refuse_problems(problems: Iterable[Problem]) -> None:

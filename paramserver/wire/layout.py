@@ -87,6 +87,11 @@ class Layout:
         place = self.block_slice(block)
         return int(place.stop - place.start)
 
+    def elements_in(self, blocks: range) -> int:
+        """The total size of these blocks. Only the last trained block and the last block of all can be short."""
+        short = {block for block in (self.trained_blocks - 1, self.blocks - 1) if block in blocks}
+        return (len(blocks) - len(short)) * self.block_elements_full + sum(map(self.block_elements, short))
+
     def block_bytes(self, block: int) -> int:
         """Size of the block's fp32 weights."""
         return self.block_elements(block) * FLOAT.itemsize

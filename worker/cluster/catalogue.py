@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.block_runs import Runs, blocks_in, runs_of
+from paramserver.wire.block_runs import Runs, blocks_in, runs_of, shard_blocks
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.layout import Layout
 from paramserver.wire.protos import View, check_spec_size, spec_from_proto, spec_to_proto, view_from_proto
@@ -36,11 +36,17 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """Blocks `first` to `first + count - 1` are in `group`."""
+    """`group` has `count` blocks from `first` on. `stride` is 0 unless the model is striped."""
 
     group: int
     first: int
     count: int
+    stride: int = 0
+
+    @property
+    def numbers(self) -> range:
+        """The numbers of the blocks."""
+        return shard_blocks(self.first, self.count, self.stride)
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,7 +282,7 @@ class Catalogue:
         await self._command(Method.ROLL_BACK, pb.RollBackRequest(roll_back=wish))
 
     async def create(self, spec: ModelSpec) -> Description:
-        request = pb.CreateModelRequest(spec=_checked(spec))
+        request = pb.CreateModelRequest(spec=_checked(spec), stripes=True)
         return self._description(await self._command(Method.CREATE_MODEL, request))
 
     def _description(self, message: Any) -> Description:
@@ -289,7 +295,7 @@ class Catalogue:
             generation=message.generation,
             spec=self._spec[1],
             shards=tuple(
-                Shard(one.group, one.first_block, one.blocks)
+                Shard(one.group, one.first_block, one.blocks, one.stride)
                 for one in message.shards
                 if one.blocks or self._spec[1].tables
             ),
@@ -394,6 +400,7 @@ class Catalogue:
             spec=_checked(spec),
             step=step,
             rates=[pb.RateFrom(step=at, learning_rate=rate) for at, rate in rates],
+            stripes=True,
         )
         answer = await self._command(Method.LOAD_MODEL, request)
         return LoadGrant(self._description(answer.model), answer.epoch, answer.lease_ms)

@@ -148,7 +148,7 @@ class Puller:
         shards = []
         for part, shard in enumerate(self._model().shards):
             # A model that has only tables takes its version from their parts, which are blocks without elements.
-            here = range(shard.first, shard.first + shard.count) if self._layout.blocks else (part,)
+            here = shard.numbers if self._layout.blocks else (part,)
             missing = [one for one in here if wanted is None or one in wanted]
             if missing:
                 shards.append((shard, missing))

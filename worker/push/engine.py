@@ -231,8 +231,7 @@ class Engine:
             shard.group: self._group_step(
                 number,
                 step=step,
-                first=shard.first,
-                count=shard.count,
+                blocks=shard.numbers,
                 layout=self.layout,
                 kind=kind,
                 gradient=gradient,

@@ -29,14 +29,13 @@ from paramserver.worker.push.error_feedback import ErrorFeedback
 
 
 class GroupStep:
-    """Blocks `first` to `first + count - 1` of one step."""
+    """One group's `blocks` of one step."""
 
     def __init__(
         self,
         *,
         step: int,
-        first: int,
-        count: int,
+        blocks: range,
         layout: Layout,
         kind: PushKind,
         gradient: Values | None,
@@ -69,8 +68,7 @@ class GroupStep:
         self._acknowledged = acknowledged
         self.step = step
         self.kind = kind
-        self._first = first
-        self._end = first + count
+        self._blocks = blocks
         self._layout = layout
         self._gradient = gradient
         self._weights = weights
@@ -81,11 +79,12 @@ class GroupStep:
         self._ready = ready
         self._encoded: dict[int, tuple[PushCodec, memoryview, int]] = {}
         """By block: codec, bytes and CRC of what was sent and is not acknowledged."""
-        self._unacknowledged = set(range(first, first + count))
+        self._unacknowledged = set(blocks)
         self._missing: set[int] = set()
         self.duplicates = 0
         """Number of blocks that the servers had applied before this push of them arrived."""
-        self._cursor = first
+        self._cursor = 0
+        """The position in `_blocks` of the next block to send."""
         self._control = control or StepControl(layout)
         self._released: tuple[int, float] | None = None
         """The release that the current stream has sent."""
@@ -94,7 +93,7 @@ class GroupStep:
 
     def rewind(self) -> None:
         """For a new stream: begin again at the lowest unacknowledged block."""
-        self._cursor, self._released = self._first, None
+        self._cursor, self._released = 0, None
 
     @property
     def release_due(self) -> bool:
@@ -106,12 +105,14 @@ class GroupStep:
         if release is None or not self.release_due:
             return None
         self._released = release
-        return PushFrame(block=self._first, step=self.step, kind=PushKind.RELEASE, view=release[0], norm=release[1])
+        return PushFrame(
+            block=self._blocks.start, step=self.step, kind=PushKind.RELEASE, view=release[0], norm=release[1]
+        )
 
     def next_frame(self) -> PushFrame | None:
         """The next block that this stream has not sent yet; None if there is none, or it is not ready."""
-        while self._cursor < self._end:
-            block = self._cursor
+        while self._cursor < len(self._blocks):
+            block = self._blocks[self._cursor]
             if self._ready is not None and block not in self._ready:
                 return None
             self._cursor += 1
@@ -171,7 +172,7 @@ class GroupStep:
         """
         if frame.step != self.step or frame.status in (BlockStatus.STREAM_OPEN, BlockStatus.RELEASED):
             return False
-        if not self._first <= frame.block < self._end:
+        if frame.block not in self._blocks:
             raise ProtocolError(f"a server answered for block {frame.block}, which is not in its group")
         if frame.status is BlockStatus.SUMMED:
             self._control.summed(frame)

@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.wire.block_runs import below
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import Hello, PushKind
 from paramserver.wire.layout import Flat, Layout
@@ -240,17 +241,15 @@ class Sender:
     async def _group(self, network: Network, routes: Routes, values: Flat, layout: Layout, shard: Any) -> None:
         # Buffers have no optimizer state.
         blocks = self._blocks or range(layout.trained_blocks if self._part else layout.blocks)
-        first = max(shard.first, blocks.start)
-        count = min(shard.first + shard.count, blocks.stop) - first
-        if count <= 0:
+        here = below(shard.numbers, blocks.stop)[len(below(shard.numbers, blocks.start)) :]
+        if not here:
             return
         ahead = self._pushers.get(shard.group)
         pusher = ahead or self._pusher(network, routes, shard.group)
         pusher.submit(
             GroupStep(
                 step=0,
-                first=first,
-                count=count,
+                blocks=here,
                 layout=layout,
                 kind=PushKind.INITIAL,
                 gradient=values,

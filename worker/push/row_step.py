@@ -30,7 +30,8 @@ class RowStep(GroupStep):
 
     def next_frame(self) -> PushFrame | None:
         frame, rows = super().next_frame(), self._control.rows
-        if frame is not None or self._cursor < self._end or rows is None or self._block not in self._unacknowledged:
+        waits = self._cursor < len(self._blocks)
+        if frame is not None or waits or rows is None or self._block not in self._unacknowledged:
             return frame
         payloads = rows[self._number] if rows and self.kind is not PushKind.SKIP else ()
         if self._frames_sent >= max(1, len(payloads)):

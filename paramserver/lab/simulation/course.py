@@ -21,7 +21,7 @@ class Course:
         self.cluster = cluster
         self.model = model.model
         self.training = training
-        self.blocks = {one.group: range(one.first_block, one.first_block + one.blocks) for one in model.shards}
+        self.blocks = {one.group: one.numbers for one in model.shards}
         """The blocks of each data group."""
         self.goal: int | None = None
         """Where its ranks rest; None: they go on and on."""

@@ -108,7 +108,7 @@ def _parts(machine: ShardMachine) -> list[tuple[str, Flat]]:
     for shard in machine.shards.values():
         for index, block in enumerate(shard.published):
             if shard.info.is_open and block.weights is not None:
-                name = f"block {shard.info.create.first_block + index}"
+                name = f"block {shard.info.block_at(index)}"
                 found.append((f"weights of {name}", block.weights))
                 found += [(f"optimizer state of {name}", slot) for slot in shard.private[index].slots]
     return found

@@ -84,7 +84,7 @@ class RecipeLoad(SystemLoad):
             dense = isinstance(result, Updated) and result.block < self._recipe.layout.blocks
             if dense and isinstance(command := decode(entry.payload), UpdateBlock):
                 shard = machine.shards[command.model]
-                self._recipe.applied(command, shard.published[command.block - shard.info.create.first_block].weights)
+                self._recipe.applied(command, shard.published[shard.info.numbers.index(command.block)].weights)
             digests = [values_digest(shard.values) for shard in machine.shards.values()]
             if self._values.setdefault((machine.group, entry.index), digests) != digests:
                 raise Violated(f"node {node}, group {machine.group}: other rank values after entry {entry.index}")

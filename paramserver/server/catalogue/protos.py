@@ -165,11 +165,11 @@ def to_token(message: pb.AccessToken) -> AccessToken:
 
 
 def from_shard(shard: Shard) -> pb.Shard:
-    return pb.Shard(group=shard.group, first_block=shard.first_block, blocks=shard.blocks)
+    return pb.Shard(group=shard.group, first_block=shard.first_block, blocks=shard.blocks, stride=shard.stride)
 
 
 def to_shards(messages: Iterable[pb.Shard]) -> tuple[Shard, ...]:
-    return tuple(Shard(one.group, one.first_block, one.blocks) for one in messages)
+    return tuple(Shard(one.group, one.first_block, one.blocks, one.stride) for one in messages)
 
 
 def from_lease(rank: int, lease: Lease) -> pb.RankState:

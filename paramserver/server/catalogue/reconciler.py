@@ -268,6 +268,7 @@ class ShardReconciler:
                 spec=model.spec,
                 first_block=shard.first_block,
                 blocks=shard.blocks,
+                stride=shard.stride,
                 placement_epoch=model.placement_epoch,
                 loaded=model.loaded,
                 part=model.shards.index(shard) if model.spec.tables else 0,

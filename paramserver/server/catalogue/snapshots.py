@@ -37,9 +37,10 @@ FORMAT = 4
 WITH_TOKENS = 5
 """Of a catalogue without tokens the servers of the release before can read the snapshot."""
 WITH_LOCKS = 6
-READABLE = (1, 2, 3, 4, 5, 6)
+WITH_STRIPES = 7
+READABLE = (1, 2, 3, 4, 5, 6, 7)
 """Format 1 knows no moves, and nothing of members; 2 no changes of learning rates, no pins; 3 nothing of models that
-were loaded or deleted; 4 no tokens; 5 no locks."""
+were loaded or deleted; 4 no tokens; 5 no locks; 6 no striped models."""
 CHUNK_BYTES = 256 << 10
 RECORD_BYTES_MAX = 8 << 20
 _LENGTH = struct.Struct("<I")
@@ -70,8 +71,11 @@ def write(
     """Chunks of at most a record more than CHUNK_BYTES."""
 
     def records() -> Iterator[pb.CatalogueRecord]:
+        described = tuple(models)
+        needs = {WITH_TOKENS: placement.tokens, WITH_LOCKS: locks.last_token}
+        needs[WITH_STRIPES] = any(model.striped for model in described)
         header = pb.CatalogueHeader(
-            format=WITH_LOCKS if locks.last_token else WITH_TOKENS if placement.tokens else FORMAT,
+            format=max((number for number, needed in needs.items() if needed), default=FORMAT),
             next_model=next_model,
             next_session=next_session,
             next_move=placement.next_move,
@@ -93,7 +97,7 @@ def write(
             yield pb.CatalogueRecord(token=protos.from_token(token))
         for session in sessions:
             yield pb.CatalogueRecord(session=_from_session(session))
-        for model in models:
+        for model in described:
             yield pb.CatalogueRecord(model=_from_model(model))
         for gone in leaving:
             record = pb.LeavingRecord(model=gone.model, generation=gone.generation, groups=sorted(gone.groups))

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.server.shard.commands import Loaded
-from paramserver.wire.block_runs import Runs
+from paramserver.wire.block_runs import Runs, shard_blocks
 from paramserver.wire.protos import View
 from paramserver.wire.spec import Mode, ModelSpec
 
@@ -52,11 +52,16 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """Blocks [first_block, first_block + blocks) of a model live in `group`."""
+    """The blocks of a model that `group` stores. `stride` is 0 unless the model is striped."""
 
     group: GroupId
     first_block: int
     blocks: int
+    stride: int = 0
+
+    @property
+    def numbers(self) -> range:
+        return shard_blocks(self.first_block, self.blocks, self.stride)
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +257,10 @@ class Model:
     @property
     def complete(self) -> bool:
         return all(shard.group in self.created for shard in self.shards)
+
+    @property
+    def striped(self) -> bool:
+        return any(shard.stride for shard in self.shards)
 
     def shard_of(self, group: GroupId) -> Shard | None:
         return next((shard for shard in self.shards if shard.group == group), None)

@@ -166,12 +166,15 @@ class CatalogueService:
 
     async def _create_model(self, request: pb.CreateModelRequest, context: Context) -> pb.ModelDescription:
         caller = _caller(request.session, request.sequence, request.secret)
-        return protos.from_model(await self._leader.lifecycle.create_model(caller, await _spec(request.spec)))
+        spec = await _spec(request.spec)
+        return protos.from_model(await self._leader.lifecycle.create_model(caller, spec, stripes=request.stripes))
 
     async def _load_model(self, request: pb.LoadModelRequest, context: Context) -> pb.LoadModelResponse:
         caller = _caller(request.session, request.sequence, request.secret)
         loaded = Loaded(request.step, protos.to_rates(request.rates))
-        model = await self._leader.lifecycle.load_model(caller, await _spec(request.spec), loaded)
+        model = await self._leader.lifecycle.load_model(
+            caller, await _spec(request.spec), loaded, stripes=request.stripes
+        )
         return pb.LoadModelResponse(
             model=protos.from_model(model), epoch=model.initialization.epoch, lease_ms=self._leader.lease_ms
         )

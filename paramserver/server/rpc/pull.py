@@ -163,8 +163,7 @@ class Puller:
         while True:
             shard = machine.shards.get(wanted.model) if isinstance(machine, ShardMachine) else None
             if shard is not None:
-                create = shard.info.create
-                return range(create.first_block, create.first_block + create.blocks)
+                return shard.info.numbers
             try:
                 replica.read(wanted.of(0), _nothing)  # says why not
             except Refusal as refusal:

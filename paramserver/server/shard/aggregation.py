@@ -291,9 +291,7 @@ class GradientAggregator:
         if frame.hello is not None:
             raise invalid("hello", "one, as the first frame", "another one")
         if index is None:
-            last = info.create.first_block + info.create.blocks - 1
-            expected = f"{info.create.first_block} to {last} in this group"
-            raise invalid("block", expected, frame.block, reason=Reason.NOT_FOUND)
+            raise info.not_here("block", frame.block)
         if frame.kind is PushKind.INITIAL:
             raise invalid("kind", "GRADIENT, SKIP_STEP or EMPTY", "INITIAL")
         decode_plan(frame.plan, info.create.spec)

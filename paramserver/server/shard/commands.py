@@ -117,8 +117,8 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateShard:
-    """The group owns blocks [first_block, first_block + blocks) of this model, and part `part` of the `parts` into
-    which its tables are cut. A model without tables has no parts."""
+    """The group owns `blocks` blocks of this model from `first_block` on, and part `part` of the `parts` into which its
+    tables are cut. A model without tables has no parts. `stride` is 0 unless the model is striped."""
 
     model: int
     generation: int
@@ -131,6 +131,7 @@ class CreateShard:
     parts: int = 0
     revised: bool = False
     """Whether a `ReviseTables` has changed the shard since. Only the state has it, never a log entry."""
+    stride: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -360,6 +361,7 @@ def create_to_proto(command: CreateShard) -> pb.ShardCommand:
         part=command.part,
         parts=command.parts,
         revised=command.revised,
+        stride=command.stride,
     )
     if command.loaded is None:
         return pb.ShardCommand(create=message)
@@ -564,4 +566,5 @@ def create_from_proto(command: pb.ShardCommand) -> CreateShard:
         part=message.part,
         parts=message.parts,
         revised=message.revised,
+        stride=message.stride,
     )

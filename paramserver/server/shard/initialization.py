@@ -80,9 +80,7 @@ class Initialization:
         if frame.kind is not PushKind.INITIAL:
             raise invalid("kind", "INITIAL", frame.kind.name)
         if info.index_of(frame.block) is None:
-            last = info.create.first_block + info.create.blocks - 1
-            expected = f"{info.create.first_block} to {last} in this group"
-            raise invalid("block", expected, frame.block, reason=Reason.NOT_FOUND)
+            raise info.not_here("block", frame.block)
         loaded = info.create.loaded is not None
         if problem := self._shard.part_problem(frame.block, frame.part, frame.scalars, loaded=loaded):
             slots = self._shard.slots

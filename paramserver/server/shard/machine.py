@@ -318,10 +318,9 @@ class ShardMachine:
             same = found.info.open_epoch == command.epoch
             message = "" if same else f"open with the values of epoch {found.info.open_epoch}"
             return self._answer(found, ok=same, reason=None if same else RejectReason.EPOCH, message=message)
-        first = found.info.create.first_block
-        for index in range(found.info.create.blocks):
+        for index, block in enumerate(found.info.numbers):
             if not found.whole(index, command.epoch):
-                message = f"block {first + index} has no values of epoch {command.epoch}"
+                message = f"block {block} has no values of epoch {command.epoch}"
                 return self._answer(found, ok=False, reason=RejectReason.NOT_COMPLETE, message=message)
         if command.check_only:
             return self._answer(found, ok=True)

@@ -181,11 +181,7 @@ class Reads:
             raise stale_epoch(info.create.placement_epoch, want.placement_epoch)
         index = info.index_of(want.block)
         if index is None:
-            create = info.create
-            last = create.first_block + create.blocks - 1
-            raise invalid(
-                "blocks", f"{create.first_block} to {last} in this group", want.block, reason=Reason.NOT_FOUND
-            )
+            raise info.not_here("blocks", want.block)
         if not info.is_open:
             raise not_open(want.model)
         return shard, index

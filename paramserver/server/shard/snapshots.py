@@ -41,6 +41,7 @@ from paramserver.wire.records import Record
 
 MAGIC_8 = b"PSSHARD\x08"
 """Written only if a shard has revised tables, which older servers would update by other rules."""
+MAGIC_7 = b"PSSHARD\x07"
 MAGIC_6 = b"PSSHARD\x06"
 MAGIC_4 = b"PSSHARD\x04"
 MAGIC = b"PSSHARD\x03"
@@ -77,6 +78,7 @@ def dump(
     rests = [shard.capture_rest() for shard in shards]
     magic = MAGIC_4 if any(shard.extended for shard in shards) else MAGIC
     magic = MAGIC_6 if any(shard.info.create.parts for shard in shards) else magic
+    magic = MAGIC_7 if any(shard.info.create.stride for shard in shards) else magic
     magic = MAGIC_8 if any(shard.info.create.revised for shard in shards) else magic
 
     def chunks() -> Iterator[Chunk]:
@@ -158,7 +160,7 @@ def load(chunks: Iterator[memoryview], spill: Path | None = None) -> tuple[list[
     reader = _Reader(chunks)
     try:
         magic = reader.take(len(MAGIC))
-        if magic not in (MAGIC_8, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
+        if magic not in (MAGIC_8, MAGIC_7, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
             raise SnapshotDamaged("not a snapshot of a data group, or of a newer format")
         count, gone = reader.count(SHARDS_MAX), pb.ShardsDeleted()
         if magic >= MAGIC:

@@ -23,9 +23,10 @@ from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.rank_values import NO_VALUES, RankValues
 from paramserver.server.shard.step_state import NO_STEPS, Pin, RateFrom, Steps
 from paramserver.wire import clocks
-from paramserver.wire.block_runs import Runs, runs_of
+from paramserver.wire.block_runs import Runs, below, describe, runs_of, shard_blocks
 from paramserver.wire.checksum import block_digest, crc32c
 from paramserver.wire.codecs import Codec
+from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, NO_NORM
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.optimizers import groups
@@ -53,12 +54,16 @@ class ShardInfo:
     """The same as a bit mask."""
     count: int = field(init=False)
     """What a mean over them is divided by: their number, or in rounds the sum of their weights."""
+    numbers: range = field(init=False)
+    """The numbers of the shard's dense blocks."""
 
     def __post_init__(self) -> None:
         spec, epochs = self.create.spec, self.view.lease_epochs
         members = tuple(rank for rank, epoch in enumerate(epochs) if epoch)
         if spec.mode is Mode.FIXED:
             members = tuple(range(spec.ranks))
+        create = self.create
+        object.__setattr__(self, "numbers", shard_blocks(create.first_block, create.blocks, create.stride))
         object.__setattr__(self, "members", members)
         object.__setattr__(self, "contributors", sum(1 << rank for rank in members))
         object.__setattr__(self, "count", 1 if spec.mode.asynchronous else sum(map(self.weight_of, members)))
@@ -98,15 +103,14 @@ class ShardInfo:
 
     def index_of(self, block: int) -> int | None:
         """The index of a block in this shard; None when another group has it."""
-        index = block - self.create.first_block
-        if 0 <= index < self.create.blocks:
-            return index
+        if block in self.numbers:
+            return self.numbers.index(block)
         return self.create.blocks if self.create.parts and block == self.layout.blocks + self.create.part else None
 
     def block_at(self, index: int) -> int:
         """The number of the block at that index. The part of the tables, if there is one, comes last."""
         create = self.create
-        return create.first_block + index if index < create.blocks else self.layout.blocks + create.part
+        return self.numbers[index] if index < create.blocks else self.layout.blocks + create.part
 
     @property
     def size(self) -> int:
@@ -118,7 +122,13 @@ class ShardInfo:
         """Whether the shard is not empty, and all that it names exists in the model."""
         create = self.create
         parts_fit = create.part < create.parts if create.spec.tables else not create.parts
-        return self.size > 0 and parts_fit and create.first_block + create.blocks <= self.layout.blocks
+        last = self.numbers[-1] if self.numbers else create.first_block - 1
+        return self.size > 0 and parts_fit and last < self.layout.blocks
+
+    def not_here(self, field: str, block: int) -> Refusal:
+        """The error for a request that names a block of another group."""
+        hint = "the model is striped, which clients of earlier releases do not support" if self.numbers.step > 1 else ""
+        return invalid(field, f"{describe(self.numbers)} in this group", block, reason=Reason.NOT_FOUND, hint=hint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,8 +230,8 @@ class Shard:
 
     def ahead(self) -> Runs:
         """Blocks that are not at the lowest version."""
-        lowest, first = self.lowest_version, self.info.create.first_block
-        return runs_of(first + index for index, block in enumerate(self.published) if block.version > lowest)
+        lowest, number = self.lowest_version, self.info.block_at
+        return runs_of(number(index) for index, block in enumerate(self.published) if block.version > lowest)
 
     @property
     def slots(self) -> int:
@@ -251,7 +261,8 @@ class Shard:
         if loaded is not wanted:
             return "they are of a checkpoint" if loaded else "its values come from a checkpoint"
         numbers = len(groups.first_scalars(self.info.layout, block)) if wanted and part == 0 else 0
-        parts = (*range(1 + self.slots_of(block - self.info.create.first_block)), NEXT_WEIGHTS_PART) if wanted else (0,)
+        slots = 0 if self.info.layout.holds_buffers(block) else self.slots
+        parts = (*range(1 + slots), NEXT_WEIGHTS_PART) if wanted else (0,)
         if part not in parts or len(scalars) != numbers:
             return f"part {part} with {len(scalars)} numbers"
         spec = self.info.create.spec
@@ -487,16 +498,13 @@ class Shard:
 
     def weight_bytes(self) -> int:
         """Bytes of all weights of one version."""
-        create, layout = self.info.create, self.info.layout
-        first = create.first_block
-        elements = layout.block_slice(first + create.blocks - 1).stop - layout.block_slice(first).start
-        return int(elements) * FLOAT.itemsize
+        return self.info.layout.elements_in(self.info.numbers) * FLOAT.itemsize
 
     def size_bytes(self) -> int:
         """Bytes of weights, previous weights and slots, as if every block had all of them, and of what is pinned."""
-        layout, first = self.info.layout, self.info.create.first_block
+        layout, numbers = self.info.layout, self.info.numbers
         weights = self.weight_bytes()
-        trained = min(weights, max(0, layout.trained_elements - layout.block_slice(first).start) * FLOAT.itemsize)
+        trained = layout.elements_in(below(numbers, layout.trained_blocks)) * FLOAT.itemsize
         return 2 * weights + trained * self.slots + self.kept_bytes() + self.values.nbytes
 
     def kept_bytes(self) -> int:

@@ -169,8 +169,7 @@ def test_a_block_is_encoded_once_and_sent_again_as_it_was(codec: Codec, monkeypa
     gradient = np.random.default_rng(1).standard_normal(3000, dtype=np.float32)
     step = GroupStep(
         step=0,
-        first=0,
-        count=3,
+        blocks=range(3),
         layout=layout,
         kind=PushKind.GRADIENT,
         gradient=gradient,
@@ -194,8 +193,7 @@ def test_bytes_that_are_acknowledged_are_let_go() -> None:
     gradient = np.ones(2048, np.float32)
     step = GroupStep(
         step=0,
-        first=0,
-        count=2,
+        blocks=range(2),
         layout=layout,
         kind=PushKind.GRADIENT,
         gradient=gradient,

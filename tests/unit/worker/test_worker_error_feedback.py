@@ -28,8 +28,7 @@ LAYOUT = Layout(ModelSpec("m", (TensorSpec("w", (ELEMENTS,)),), sgd(0.1), 1, blo
 def step_of(feedback: ErrorFeedback, codec: GradientCodec, number: int, gradient: np.ndarray) -> GroupStep:
     return GroupStep(
         step=number,
-        first=0,
-        count=3,
+        blocks=range(3),
         layout=LAYOUT,
         kind=PushKind.GRADIENT,
         gradient=gradient,

@@ -25,6 +25,7 @@ from paramserver.server.catalogue.commands import (
 from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.mismatch import mismatch
+from paramserver.server.catalogue.models.sharding import Rule
 from paramserver.server.catalogue.models.table import load_problems
 from paramserver.server.catalogue.models.table_memory import check_memory
 from paramserver.server.catalogue.placement.observations import Survey
@@ -32,11 +33,11 @@ from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
 from paramserver.server.catalogue.state import Model, ModelId, SessionId
-from paramserver.server.known_answers import DISCARD, PARTS, REVISED_TABLES, needed
+from paramserver.server.known_answers import DISCARD, PARTS, REVISED_TABLES, STRIPES, needed
 from paramserver.server.shard.commands import Loaded, OpenShard, ReviseTables
 from paramserver.wire.errors import Reason, Refusal, refuse_problems
 from paramserver.wire.listing import listed
-from paramserver.wire.spec import ModelSpec
+from paramserver.wire.spec import Mode, ModelSpec
 from paramserver.wire.tables.limits import grown, limits_of, with_limits_of
 from paramserver.wire.versions import whole_name
 
@@ -78,8 +79,9 @@ class Lifecycle:
         self._leader = leader
         self._machine = machine
 
-    async def create_model(self, caller: Caller, spec: ModelSpec) -> Model:
-        """The model, complete in all its groups (M2 created-everywhere)."""
+    async def create_model(self, caller: Caller, spec: ModelSpec, *, stripes: bool = False) -> Model:
+        """The model, complete in all its groups (M2 created-everywhere). `stripes`: the client can use a striped
+        model."""
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
         spec = replace(spec, name=self._machine.known_as(spec.name))
@@ -96,10 +98,18 @@ class Lifecycle:
         if existing is None:
             self._check_all_nodes_know(spec)
             await self._check_memory(spec)
-        answer = await self._commit_spec(caller, CreateModel(spec))
-        return await self._complete(reconciler, answer.value)
+        answer = await self._commit_spec(caller, CreateModel(spec, self._rule(spec, stripes=stripes)))
+        model = await self._complete(reconciler, answer.value)
+        if not stripes and any(shard.stride > 1 for shard in model.shards):
+            raise Refusal(
+                Reason.CONFLICT,
+                f"model {spec.name!r} is striped over the groups, which this client does not support",
+                field="stripes",
+                hint="upgrade the client",
+            )
+        return model
 
-    async def load_model(self, caller: Caller, spec: ModelSpec, loaded: Loaded) -> Model:
+    async def load_model(self, caller: Caller, spec: ModelSpec, loaded: Loaded, *, stripes: bool = False) -> Model:
         """A new generation of the model of that name, or its first, complete in all its groups: its initialization
         lease is the caller's, and it takes the name when it is opened."""
         reconciler = self._leader.require_leadership().reconciler
@@ -111,7 +121,7 @@ class Lifecycle:
         spec = await self._grow_existing(caller, spec)
         await self._check_memory(spec)
         try:
-            answer = await self._commit_spec(caller, LoadModel(spec, loaded))
+            answer = await self._commit_spec(caller, LoadModel(spec, loaded, self._rule(spec, stripes=stripes)))
         except NotApplied as refused:
             if refused.answer.reason != Reason.CONFLICT or not refused.answer.value:
                 raise
@@ -174,6 +184,12 @@ class Lifecycle:
                 found.model, lambda group: group.max_rows == limits_of(self._leader.describe(model=found.model).spec)
             )
         return self._leader.describe(model=found.model).spec
+
+    def _rule(self, spec: ModelSpec, *, stripes: bool) -> Rule:
+        """Stripes help only where gradients arrive during a backward pass. Results do not depend on them, so a cluster
+        with older nodes creates contiguous shards instead of rejecting the model."""
+        in_steps = spec.mode not in (Mode.ROUNDS, Mode.PUBLISHED)
+        return Rule.STRIPES if stripes and in_steps and not self._leader.lacking(STRIPES) else Rule.BY_BYTES
 
     def _check_all_nodes_know(self, spec: ModelSpec) -> None:
         """While servers are upgraded one by one, an older one could not read the command that creates this model: its

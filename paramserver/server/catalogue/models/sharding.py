@@ -1,6 +1,6 @@
 """Cuts a model's blocks into shards, and assigns them to groups.
 
-Invariants: shards are contiguous ranges that cover every block once, in block order, and a group gets at most one. The
+Invariants: shards cover every block once, in the order of their first blocks, and a group gets at most one. The
 result depends on group 0's log alone, and uses integers only, so every replica of group 0 computes the same. A command
 names its rule, so a log that is read again gives the same shards. Must not know: nodes, where leaders are.
 """
@@ -23,6 +23,9 @@ class Rule(IntEnum):
     """Ranges of nearly equal length, regardless of what the groups hold already."""
     BY_BYTES = 1
     """So that the groups hold equal bytes, as far as whole blocks allow, other models included."""
+    STRIPES = 2
+    """Consecutive blocks go to the groups in turn, so that a backward pass keeps every server's link busy. A model with
+    at most one block per group is placed as by BY_BYTES."""
 
 
 def place(rule: Rule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:
@@ -42,6 +45,8 @@ def _of_blocks(rule: Rule, spec: ModelSpec, model: ModelId, held: Mapping[GroupI
             return _even(spec, model, tuple(held))
         case Rule.BY_BYTES:
             return _by_bytes(spec, model, held)
+        case Rule.STRIPES:
+            return _stripes(spec, model, held) if Layout(spec).blocks > len(held) else _by_bytes(spec, model, held)
 
 
 def loads(groups: Iterable[GroupId], models: Iterable[Model]) -> dict[GroupId, int]:
@@ -61,10 +66,7 @@ def add(held: dict[GroupId, int], model: Model, *, sign: int = 1) -> None:
 
 def shard_bytes(layout: Layout, shard: Shard) -> int:
     """Of its weights, as fp32."""
-    if not shard.blocks:
-        return 0
-    first, last = layout.block_slice(shard.first_block), layout.block_slice(shard.first_block + shard.blocks - 1)
-    return 4 * int(last.stop - first.start)
+    return 4 * layout.elements_in(shard.numbers)
 
 
 def _even(spec: ModelSpec, model: ModelId, groups: tuple[GroupId, ...]) -> tuple[Shard, ...]:
@@ -75,6 +77,14 @@ def _even(spec: ModelSpec, model: ModelId, groups: tuple[GroupId, ...]) -> tuple
     return tuple(
         Shard(groups[(i + model - 1) % len(groups)], bounds[i], bounds[i + 1] - bounds[i]) for i in range(used)
     )
+
+
+def _stripes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:
+    """The first stripes may have one block more, so they go to the groups with the fewest bytes."""
+    blocks, groups = Layout(spec).blocks, tuple(held)
+    stride = len(groups)
+    ordered = sorted((groups[(i + model - 1) % stride] for i in range(stride)), key=held.__getitem__)
+    return tuple(Shard(group, first, len(range(first, blocks, stride)), stride) for first, group in enumerate(ordered))
 
 
 def _by_bytes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:

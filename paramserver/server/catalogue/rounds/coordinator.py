@@ -169,7 +169,7 @@ class Rounds:
             if not reply.ok or shard is None:
                 raise Refusal(Reason.NOT_READY, f"group {group}: {reply.message}")
             whole = reply.lowest_version > roster.round
-            before |= blocks_in([(shard.first_block, shard.blocks)] if whole else reply.ahead)
+            before |= set(shard.numbers) if whole else blocks_in(reply.ahead)
         await self._leader.commit(replace(roster, view=model.view.number, before=runs_of(before)))
 
     async def _has_ended(self, model: Model, roster: SetRoster) -> bool:
