@@ -43,6 +43,7 @@ def bound(
     config: NodeConfig,
     *,
     states: Sequence[int],
+    staged: int = 0,
     groups: int,
     shards: int,
     ranks: int,
@@ -52,9 +53,9 @@ def bound(
     calls: int,
     connections: int,
 ) -> dict[str, int]:
-    """Bytes by term. `states`: weights, the version before, and slots, of each replica here. `shards`: models x groups
-    here. `ranks`, `block_bytes`: the largest of any model. `streams`, `calls`, `connections`: of clients, at most as
-    many as the config allows."""
+    """Bytes by term. `states`: weights, the version before, and slots, of each replica here. `staged`: the sums that
+    these replicas keep during a step. `shards`: models x groups here. `ranks`, `block_bytes`: the largest of any model.
+    `streams`, `calls`, `connections`: of clients, at most as many as the config allows."""
     runtime, window = config.runtime_options(), config.stream_window_bytes
     transport = TransportOptions(stream_window_bytes=window)
     chunk = runtime.chunk_bytes_max
@@ -63,7 +64,7 @@ def bound(
         "state": sum(states) * (100 + SLACK_PERCENT) // 100,
         "log": groups * log_bytes(config, peers=peers) + sum(states) // 8,
         "uncommitted": groups * (config.uncommitted_bytes_max + FOLLOWER_BEHIND_BYTES + runtime.applying_bytes_max),
-        "sums": config.window_bytes + shards * ranks * block_bytes,
+        "sums": config.window_bytes + shards * ranks * block_bytes + staged,
         "streams": streams * (window + 4 * block_bytes),
         "replies": config.replies_bytes_max,
         "pulls": 3 * config.pulls_bytes_max,

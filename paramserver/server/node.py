@@ -522,6 +522,7 @@ class Node:
         return memory.bound(
             self._config,
             states=[machine.size_bytes() for machine in hosted],
+            staged=sum(shard.staged_bytes_max() for shard in self._parts.shards_here()),
             groups=len(hosted),
             shards=len(specs),
             ranks=max((spec.ranks for spec in specs), default=0),

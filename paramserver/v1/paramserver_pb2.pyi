@@ -1972,6 +1972,7 @@ class PushHello(google.protobuf.message.Message):
     WEIGHTS_CODEC_FIELD_NUMBER: builtins.int
     LANE_FIELD_NUMBER: builtins.int
     RESUMED_STEP_FIELD_NUMBER: builtins.int
+    WANT_SUMS_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -1991,6 +1992,8 @@ class PushHello(google.protobuf.message.Message):
     """the newest lane that this client speaks; 0: all goes over this stream"""
     resumed_step: builtins.int
     """the step at which a restarted rank resumed"""
+    want_sums: builtins.bool
+    """SUMMED carries each sum, and acknowledgments carry what a local update needs"""
     def __init__(
         self,
         *,
@@ -2008,9 +2011,10 @@ class PushHello(google.protobuf.message.Message):
         weights_codec: global___Codec.ValueType = ...,
         lane: builtins.int = ...,
         resumed_step: builtins.int | None = ...,
+        want_sums: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "resumed_step", b"resumed_step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "cluster", b"cluster", "generation", b"generation", "group", b"group", "initialization_epoch", b"initialization_epoch", "lane", b"lane", "lease_epoch", b"lease_epoch", "model", b"model", "placement_epoch", b"placement_epoch", "protocol", b"protocol", "rank", b"rank", "resumed_step", b"resumed_step", "view", b"view", "want_weights", b"want_weights", "weights_codec", b"weights_codec"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "cluster", b"cluster", "generation", b"generation", "group", b"group", "initialization_epoch", b"initialization_epoch", "lane", b"lane", "lease_epoch", b"lease_epoch", "model", b"model", "placement_epoch", b"placement_epoch", "protocol", b"protocol", "rank", b"rank", "resumed_step", b"resumed_step", "view", b"view", "want_sums", b"want_sums", "want_weights", b"want_weights", "weights_codec", b"weights_codec"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_resumed_step", b"_resumed_step"]) -> typing.Literal["resumed_step"] | None: ...
 
 global___PushHello = PushHello
@@ -2200,6 +2204,11 @@ class BlockHeader(google.protobuf.message.Message):
     IDENTICAL_FIELD_NUMBER: builtins.int
     CLOCKS_FIELD_NUMBER: builtins.int
     WARNINGS_FIELD_NUMBER: builtins.int
+    RETURNS_SUMS_FIELD_NUMBER: builtins.int
+    DIVISOR_FIELD_NUMBER: builtins.int
+    ABSENT_FIELD_NUMBER: builtins.int
+    DIGEST_FIELD_NUMBER: builtins.int
+    LEARNING_RATE_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     version: builtins.int
@@ -2218,6 +2227,18 @@ class BlockHeader(google.protobuf.message.Message):
     """pulls of a pinned version: the group keeps tracked state of this model"""
     identical: builtins.bool
     """APPLIED: several ranks contributed, all with the same checksum"""
+    returns_sums: builtins.bool
+    """The rest is for streams with `want_sums`.
+    STREAM_OPEN: this leader supports it
+    """
+    divisor: builtins.int
+    """SUMMED: the mean is the sum divided by this"""
+    absent: builtins.bytes
+    """SUMMED: bit n, little-endian: no rank had a value for the block's n-th tensor"""
+    digest: builtins.bytes
+    """APPLIED, DUPLICATE: of the block's weights and optimizer state at `version`"""
+    learning_rate: builtins.float
+    """APPLIED: the rate that SetLearningRate gave the step"""
     @property
     def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
         """pulls of a pinned version: the optimizer's numbers of the block"""
@@ -2254,9 +2275,17 @@ class BlockHeader(google.protobuf.message.Message):
         identical: builtins.bool = ...,
         clocks: collections.abc.Iterable[builtins.int] | None = ...,
         warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        returns_sums: builtins.bool = ...,
+        divisor: builtins.int = ...,
+        absent: builtins.bytes = ...,
+        digest: builtins.bytes = ...,
+        learning_rate: builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_norm", b"_norm", "lane", b"lane", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "age_ms", b"age_ms", "block", b"block", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "holds", b"holds", "identical", b"identical", "lane", b"lane", "norm", b"norm", "records", b"records", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_learning_rate", b"_learning_rate"]) -> typing.Literal["learning_rate"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
 
 global___BlockHeader = BlockHeader
@@ -2437,6 +2466,7 @@ class PullRequest(google.protobuf.message.Message):
     PART_FIELD_NUMBER: builtins.int
     PATIENT_FIELD_NUMBER: builtins.int
     LANE_FIELD_NUMBER: builtins.int
+    CURRENT_FIELD_NUMBER: builtins.int
     LANE_KEY_FIELD_NUMBER: builtins.int
     MIN_CLOCKS_FIELD_NUMBER: builtins.int
     PIN_FIELD_NUMBER: builtins.int
@@ -2465,6 +2495,10 @@ class PullRequest(google.protobuf.message.Message):
     lane: builtins.int
     """The newest lane that the client speaks; 0: none. Where the first reply is an offer, all blocks travel there, and a
     frame without a header ends them; how the pull ended, this call says. A client that cannot get there asks again.
+    """
+    current: builtins.bool
+    """With `version`: read the optimizer's state, with `part` and `scalars`, although it is not pinned. The next update
+    overwrites that state, so verify the result with the digest of an acknowledgment.
     """
     lane_key: builtins.bytes
     """of a lane that an earlier pull left open: it may be offered again"""
@@ -2497,12 +2531,13 @@ class PullRequest(google.protobuf.message.Message):
         part: builtins.int = ...,
         patient: builtins.bool = ...,
         lane: builtins.int = ...,
+        current: builtins.bool = ...,
         lane_key: builtins.bytes = ...,
         min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
         pin: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "if_newer_than", b"if_newer_than", "min_version", b"min_version", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "pin", b"pin", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "current", b"current", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "pin", b"pin", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_if_newer_than", b"_if_newer_than"]) -> typing.Literal["if_newer_than"] | None: ...
     @typing.overload
@@ -4985,6 +5020,7 @@ class ShardCommand(google.protobuf.message.Message):
     LOAD_FIELD_NUMBER: builtins.int
     ADD_GATHERED_FIELD_NUMBER: builtins.int
     PUT_STATE_FIELD_NUMBER: builtins.int
+    APPLY_STAGED_FIELD_NUMBER: builtins.int
     LOAD_ROWS_FIELD_NUMBER: builtins.int
     REVISE_TABLES_FIELD_NUMBER: builtins.int
     @property
@@ -5010,6 +5046,8 @@ class ShardCommand(google.protobuf.message.Message):
     @property
     def put_state(self) -> global___PutState: ...
     @property
+    def apply_staged(self) -> global___ApplyStaged: ...
+    @property
     def load_rows(self) -> global___LoadRows: ...
     @property
     def revise_tables(self) -> global___ReviseTables: ...
@@ -5027,14 +5065,48 @@ class ShardCommand(google.protobuf.message.Message):
         load: global___LoadShard | None = ...,
         add_gathered: global___AddGathered | None = ...,
         put_state: global___PutState | None = ...,
+        apply_staged: global___ApplyStaged | None = ...,
         load_rows: global___LoadRows | None = ...,
         revise_tables: global___ReviseTables | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "load_rows", "revise_tables"] | None: ...
+    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "apply_staged", "load_rows", "revise_tables"] | None: ...
 
 global___ShardCommand = ShardCommand
+
+@typing.final
+class ApplyStaged(google.protobuf.message.Message):
+    """Applies the staged sums of these blocks. `norm`: of the whole mean gradient; -1: the step is skipped; -2: no clipping."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    VIEW_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    NORM_FIELD_NUMBER: builtins.int
+    BLOCKS_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    view: builtins.int
+    step: builtins.int
+    norm: builtins.float
+    @property
+    def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        view: builtins.int = ...,
+        step: builtins.int = ...,
+        norm: builtins.float = ...,
+        blocks: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "generation", b"generation", "model", b"model", "norm", b"norm", "step", b"step", "view", b"view"]) -> None: ...
+
+global___ApplyStaged = ApplyStaged
 
 @typing.final
 class DeleteShard(google.protobuf.message.Message):

@@ -68,7 +68,8 @@ class BlockStatus(IntEnum):
     WAIT = 7
     """No block: a patient pull lets others go first."""
     SUMMED = 8
-    """The block's sum is complete and held; `norm` is that of its mean. The final answer follows later."""
+    """The block's sum is complete; `norm` is that of its mean. A rank that wants sums gets it as the payload. The final
+    answer follows later."""
     RELEASED = 9
     """The answer to RELEASE."""
 
@@ -94,6 +95,8 @@ class Hello:
     """The newest lane that the client speaks (`wire.lanes`); 0: none."""
     resumed_step: int | None = None
     """The step at which a restarted rank resumed. It makes no `gather` call that precedes that step."""
+    want_sums: bool = False
+    """The rank updates its own copy of the model, so it needs each sum and the digest of each new version."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,6 +163,16 @@ class BlockFrame:
     """In asynchronous training: by rank, the pushes that `version` contains."""
     warnings: tuple[str, ...] = ()
     """What the worker should log about the tables of this group."""
+    returns_sums: bool = False
+    """STREAM_OPEN: the leader supports `Hello.want_sums`. The fields below are for streams that set it."""
+    divisor: int = 0
+    """SUMMED: the mean gradient is the sum divided by this."""
+    absent: int = 0
+    """SUMMED: bit n is set if no rank had a value for the block's n-th tensor."""
+    digest: bytes = b""
+    """APPLIED, DUPLICATE: of the block's weights and optimizer state at `version`."""
+    learning_rate: float | None = None
+    """APPLIED: the rate that `set_learning_rate` gave the step."""
     encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
 
@@ -258,6 +271,11 @@ def block_header(frame: BlockFrame) -> bytes:
         records=frame.records,
         warnings=frame.warnings,
         scalars=frame.scalars,
+        returns_sums=frame.returns_sums,
+        divisor=frame.divisor,
+        absent=mask_bytes(frame.absent),
+        digest=frame.digest,
+        learning_rate=frame.learning_rate,
     ).SerializeToString()
 
 
@@ -290,6 +308,11 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
         clocks=tuple(header.clocks),
         records=header.records,
         warnings=tuple(header.warnings),
+        returns_sums=header.returns_sums,
+        divisor=header.divisor,
+        absent=int.from_bytes(header.absent, "little"),
+        digest=header.digest,
+        learning_rate=header.learning_rate if header.HasField("learning_rate") else None,
         scalars=tuple(header.scalars),
         payload=payload,
     )
@@ -414,6 +437,7 @@ def _hello_to_proto(hello: Hello) -> Any:
         weights_codec=int(hello.weights_codec),  # type: ignore[arg-type]
         lane=hello.lane,
         resumed_step=hello.resumed_step,
+        want_sums=hello.want_sums,
     )
 
 
@@ -437,6 +461,7 @@ def _hello_from_proto(message: Any) -> Hello:
         weights_codec=enum_value(Codec, "hello.weights_codec", message.weights_codec or Codec.FP32),
         lane=message.lane,
         resumed_step=message.resumed_step if message.HasField("resumed_step") else None,
+        want_sums=message.want_sums,
     )
 
 

@@ -36,22 +36,27 @@ def copy_block(frame: BlockFrame, layout: Layout, target: Values | HeldBlocks, c
             f"block {frame.block} from a server: {frame.codec.name}, where {codec.name} was asked for",
             "is every server of a version that knows it?",
         )
-    elements = layout.block_elements(frame.block)
     if crc32c(frame.payload) != frame.crc:
         raise ChecksumMismatch(
             f"block {frame.block} at version {frame.version} arrived damaged", "it is asked for again"
         )
     try:
-        if isinstance(target, HeldBlocks):
-            target.blocks[frame.block] = received(codec, frame.payload, elements)
-            return
-        place = layout.block_slice(frame.block)
-        if isinstance(target, Encoded):
-            came = received(codec, frame.payload, elements)
-            if not isinstance(came, Encoded) or came.codec is not target.codec:
-                raise ValueError(f"weights in {codec.name}, where {target.codec.name} is kept")
-            np.copyto(target.shorts[place], came.shorts)
-        else:
-            decode(codec, frame.payload, elements, target[place])
+        put_block(frame.block, frame.payload, layout, target, codec)
     except Refusal as refusal:
         raise ProtocolError(f"block {frame.block} from a server: {refusal.message}") from None
+
+
+def put_block(
+    block: int, payload: memoryview | bytes, layout: Layout, target: Values | HeldBlocks, codec: Codec
+) -> None:
+    """As `copy_block`, for bytes that need no checksum. Raises `Refusal` if their size is wrong."""
+    elements = layout.block_elements(block)
+    if isinstance(target, HeldBlocks):
+        target.blocks[block] = received(codec, payload, elements)
+    elif isinstance(target, Encoded):
+        came = received(codec, payload, elements)
+        if not isinstance(came, Encoded) or came.codec is not target.codec:
+            raise ValueError(f"weights in {codec.name}, where {target.codec.name} is kept")
+        np.copyto(target.shorts[layout.block_slice(block)], came.shorts)
+    else:
+        decode(codec, payload, elements, target[layout.block_slice(block)])

@@ -81,6 +81,8 @@ class Want:
     """In an asynchronous model: by rank, how many pushes each block must contain."""
     pin: int = 0
     """In an asynchronous model: the number of the pin whose state is read."""
+    current: bool = False
+    """Read `part` and the optimizer's numbers without a pin. The caller must verify them with a digest."""
 
     def fits(self, version: int) -> bool:
         return version == self.version if self.version is not None else version >= self.min_version
@@ -300,6 +302,7 @@ class Puller:
             patient=want.patient,
             min_clocks=want.min_clocks,
             pin=want.pin,
+            current=want.current,
             lane=LANE if sum(map(self._layout.block_bytes, missing)) >= LANE_BYTES else 0,
         )
         if want.version is not None:

@@ -39,6 +39,7 @@ from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.group_step import GroupStep, ranges
+from paramserver.worker.push.local_update import LocalCopy, LocalStep, ReturnedSum
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.lookup import Found, RowReader
@@ -70,6 +71,7 @@ class StepInFlight:
     gradient: bool
     pending: set[int] = field(default_factory=set)
     ready: set[int] | None = None
+    local: LocalStep | None = None
     waiters: int = 0
     version: int = field(init=False)
 
@@ -87,7 +89,8 @@ class StepInFlight:
 
 class Engine:
     """Of one model handle. `codec`: of the gradients that are sent. `weights_codec`: of the weights that are received,
-    with an acknowledgement or by a pull: a step that is computed again must start from the same bits."""
+    with an acknowledgement or by a pull: a step that is computed again must start from the same bits.
+    `local_update`: receive the sums, and compute the weights here (`local_update.py`)."""
 
     def __init__(
         self,
@@ -101,6 +104,7 @@ class Engine:
         codec: PushCodec = Codec.FP32,
         weights_codec: Codec = Codec.FP32,
         replicas: Replicas | None = None,
+        local_update: bool = False,
     ) -> None:
         self._network = network
         self._cluster = cluster
@@ -137,6 +141,9 @@ class Engine:
         }
         self._puller, self.rows = Puller(**reading), RowReader(**reading)
         self._newest = NewestPuller(self._puller)
+        self._copy: LocalCopy | None = None
+        if local_update:
+            self._copy = LocalCopy(self.layout, Puller(**reading | {"codec": Codec.FP32}))
         self._flight: StepInFlight | None = None
         self._failure: ParameterServerError | None = None
         self._finishing: dict[asyncio.Task[None], None] = {}
@@ -227,6 +234,8 @@ class Engine:
             self._feedback.begin(step)
         control = control or StepControl(self.layout)
         control.changed, control.blocks = self._nudge, self.blocks
+        weights = None if tensors is None else tensors.flat
+        local = None if self._copy is None else self._copy.begin(step, control.plan, weights, self.step_codec)
         parts = {
             shard.group: self._group_step(
                 number,
@@ -235,19 +244,20 @@ class Engine:
                 layout=self.layout,
                 kind=kind,
                 gradient=gradient,
-                weights=None if tensors is None else tensors.flat,
+                weights=weights,
                 codec=self.codec,
                 weights_codec=self.step_codec,
                 feedback=self._feedback,
                 empty=empty,
                 ready=ready,
                 control=control,
+                local=local,
             )
             for number, shard in enumerate(self.model.shards)
         }
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         flight = StepInFlight(
-            step, tensors, parts, done, control, gradient is not None, pending=set(parts), ready=ready
+            step, tensors, parts, done, control, gradient is not None, pending=set(parts), ready=ready, local=local
         )
         self._flight = flight
         if self._pass_over(flight):
@@ -285,7 +295,10 @@ class Engine:
     def can_hold(self) -> bool:
         """Whether the next step may be sent early, with a hold. All leaders must be known to support that. A resumed
         step may not, because its first block shows that the rank is past the gathers before it (S18 gathers-are-final).
+        With local updates every step may, because the other ranks wait for its sums at the end of their backward pass.
         """
+        if self._copy is not None:
+            return True
         resuming = self._resumed_step is not None and self.step <= self._resumed_step
         return not resuming and all(pusher.holds for pusher in self._pushers.values())
 
@@ -335,6 +348,20 @@ class Engine:
         flight.done.result()
         return flight
 
+    async def returned_sums(self) -> dict[int, ReturnedSum]:
+        """Wait for the sums of the step in flight, whose trained blocks were all handed over. A block is missing if it
+        had the step before this rank sent it."""
+        flight = self._flight
+        if flight is None or flight.local is None:
+            raise FailedPrecondition("no step returns its sums", "open the model with local_update=True")
+        returned: asyncio.Future[Any] = asyncio.create_task(flight.local.returned.wait())
+        try:
+            await asyncio.wait([returned, flight.done], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            returned.cancel()
+        self.check()
+        return flight.local.sums()
+
     # --- push.Owner
 
     def hello(self, group: int) -> Hello:
@@ -349,8 +376,9 @@ class Engine:
             rank=lease.rank,
             lease_epoch=lease.lease_epoch,
             # Each frame says whether it wants weights back. This lets servers encode them before they are asked for.
-            want_weights=self.step_codec is not Codec.FP32 and not self._selects,
+            want_weights=self.step_codec is not Codec.FP32 and not self._selects and self._copy is None,
             weights_codec=self.step_codec,
+            want_sums=self._copy is not None,
             resumed_step=self._resumed_step,
         )
 
@@ -413,7 +441,9 @@ class Engine:
         """Pull the weights of blocks whose acknowledgement came without them; None: of all."""
         tensors = flight.tensors
         try:
-            while tensors is not None:
+            if flight.local is not None and missing is not None:
+                missing = await flight.local.restore(missing)
+            while tensors is not None and (missing is None or missing):
                 try:
                     await self._puller.pull(Want(version=flight.version), tensors.flat, missing)
                     break
@@ -442,6 +472,8 @@ class Engine:
     def _finish(self, flight: StepInFlight) -> None:
         self.step = self._seen = flight.version
         self.norm = flight.control.norm
+        if flight.local is not None:
+            flight.local.finish()
         self.identical = flight.control.identical and flight.gradient and not flight.unacknowledged
         if flight.tensors is not None:
             mark(flight.tensors, dict.fromkeys(range(self.layout.blocks or 1), PulledBlock(self.step)))

@@ -26,6 +26,7 @@ from paramserver.worker.pull.blocks import copy_block
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
+from paramserver.worker.push.local_update import LocalStep
 
 
 class GroupStep:
@@ -49,6 +50,7 @@ class GroupStep:
         scalars: npt.NDArray[np.float64] | None = None,
         acknowledged: Callable[[int], None] = lambda _: None,
         control: StepControl | None = None,
+        local: LocalStep | None = None,
     ) -> None:
         """gradient: (elements,) of the whole model, as `wire.layout` lays it out, as float32 or encoded in `codec`;
             None for kinds without payload.
@@ -60,9 +62,11 @@ class GroupStep:
         part, scalars: of a checkpoint: which array this is (0: the weights, n: the optimizer's n-th), and the numbers
             that the optimizer keeps for each block (blocks, numbers).
         acknowledged: called with each block that is acknowledged.
-        control: what is sent with the gradient, shared by all groups."""
+        control: what is sent with the gradient, shared by all groups.
+        local: computes the new weights from returned sums, so that none are requested."""
         if isinstance(gradient, Encoded) and gradient.codec is not codec:
             raise ValueError(f"a gradient in {gradient.codec.name}, where {codec.name} is sent")
+        self._local = local
         self._part = part
         self._scalars = scalars
         self._acknowledged = acknowledged
@@ -126,7 +130,7 @@ class GroupStep:
             PushFrame,
             block=block,
             step=self.step,
-            want_weights=self._weights is not None and block not in control.selection.kept,
+            want_weights=self._weights is not None and self._local is None and block not in control.selection.kept,
             plan=control.plan,
             hold=control.holds,
         )
@@ -175,6 +179,8 @@ class GroupStep:
         if frame.block not in self._blocks:
             raise ProtocolError(f"a server answered for block {frame.block}, which is not in its group")
         if frame.status is BlockStatus.SUMMED:
+            if self._local is not None:
+                self._local.summed(frame)
             self._control.summed(frame)
             return False
         if self.kind is PushKind.INITIAL:
@@ -185,7 +191,10 @@ class GroupStep:
         if frame.block not in self._unacknowledged:
             return False
         # Copy first: an answer with damaged bytes must not acknowledge the block, which is then sent again.
-        if self._weights is not None:
+        if self._local is not None:
+            if not self._local.applied(frame):
+                self._missing.add(frame.block)
+        elif self._weights is not None:
             if len(frame.payload):
                 copy_block(frame, self._layout, self._weights, self._weights_codec)
             else:

@@ -17,7 +17,7 @@ from typing import Protocol
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import Hello, PushFrame
 from paramserver.worker.cluster.routing import Route, Routes
-from paramserver.worker.errors import ParameterServerError, ProtocolError
+from paramserver.worker.errors import FailedPrecondition, ParameterServerError, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.transport.network import Network, PushMethod, PushStream, StreamEnded
@@ -198,7 +198,7 @@ class GroupPusher:
     async def _stream(self, route: Route, hello: Hello) -> None:
         """One stream, from hello to its end. Returns when the group has another leader or the hello has changed."""
         stream = self._network.push(route.address, self._method)
-        reading = asyncio.create_task(self._read(stream, route))
+        reading = asyncio.create_task(self._read(stream, route, hello))
         writing = asyncio.create_task(self._write(stream, hello))
         leaving = [
             asyncio.create_task(_done(self._routes.wait_until_moved(route))),
@@ -240,9 +240,14 @@ class GroupPusher:
                         continue
                 await self._wake.wait()
 
-    async def _read(self, stream: PushStream, route: Route) -> None:
+    async def _read(self, stream: PushStream, route: Route, hello: Hello) -> None:
         while (frame := await stream.receive()) is not None:
             if self._answering is None:
+                if hello.want_sums and not frame.returns_sums:
+                    raise FailedPrecondition(
+                        f"local_update=True needs support on every node, and {route.address} runs an older version",
+                        "upgrade all servers, or pass local_update=False",
+                    )
                 self._answering = route
                 self._problem, self._full = "", False
                 self._routes.trust(route)

@@ -16,7 +16,7 @@ from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.reference import Codecs, Training
 from paramserver.server.catalogue.state import Round
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Result, Updated
+from paramserver.server.shard.results import Result, Updated, each
 from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import View
@@ -106,8 +106,9 @@ def watch(machine: ShardMachine, told: Callable[[Updated], None]) -> None:
 
     def observed(entry: Entry) -> Result:
         result = apply(entry)
-        if isinstance(result, Updated):
-            told(result)
+        for one in each(result):
+            if isinstance(one, Updated):
+                told(one)
         return result
 
     machine.apply = observed  # type: ignore[method-assign]

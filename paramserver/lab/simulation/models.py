@@ -47,6 +47,7 @@ def shard_digest(machine: StateMachine) -> bytes:
         for part in (
             repr((model, shard.info.create, shard.info.view, shard.info.open_epoch, shard.info.steps)).encode(),
             *(known for block in shard.published for _, known in block.digests),
+            *(b"" if one is None else one.payload for one in shard.staged),
             values_digest(shard.values),
         )
     )

@@ -22,9 +22,9 @@ from paramserver.lab.simulation.recipe_reference import Recipe
 from paramserver.lab.simulation.recipe_worker import RecipeWorker, Script
 from paramserver.lab.simulation.system import SystemLoad, run_load
 from paramserver.server.catalogue.state import Model
-from paramserver.server.shard.commands import UpdateBlock, decode
+from paramserver.server.shard.commands import UpdateBlock
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Result, Updated
+from paramserver.server.shard.results import Result, Several, Updated
 from paramserver.wire.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
 from paramserver.wire.spec import Mode, TensorSpec
 
@@ -77,14 +77,17 @@ class RecipeLoad(SystemLoad):
         return machine, listener
 
     def _watch(self, node: NodeId, machine: ShardMachine) -> None:
-        apply, restore = machine.apply, machine.restore
+        apply, update, restore = machine.apply, machine._update, machine.restore
+
+        def checked_update(command: UpdateBlock) -> Result:
+            result = update(command)
+            if isinstance(result, Updated) and result.block < self._recipe.layout.blocks:
+                self._recipe.applied(command, result.weights)
+            return result
 
         def checked_apply(entry: Entry) -> Result:
             result = apply(entry)
-            dense = isinstance(result, Updated) and result.block < self._recipe.layout.blocks
-            if dense and isinstance(command := decode(entry.payload), UpdateBlock):
-                shard = machine.shards[command.model]
-                self._recipe.applied(command, shard.published[shard.info.numbers.index(command.block)].weights)
+            self.cluster.counts["staged sums applied"] += isinstance(result, Several)
             digests = [values_digest(shard.values) for shard in machine.shards.values()]
             if self._values.setdefault((machine.group, entry.index), digests) != digests:
                 raise Violated(f"node {node}, group {machine.group}: other rank values after entry {entry.index}")
@@ -95,8 +98,9 @@ class RecipeLoad(SystemLoad):
             for shard in machine.shards.values():
                 self.cluster.counts["snapshots restored with records"] += bool(shard.values.records)
                 self.cluster.counts["snapshots restored with gathers"] += bool(shard.values.gathered)
+                self.cluster.counts["snapshots restored with staged sums"] += any(shard.staged)
 
-        machine.apply, machine.restore = checked_apply, counted_restore  # type: ignore[method-assign]
+        vars(machine).update(apply=checked_apply, _update=checked_update, restore=counted_restore)
 
     def _ambush(self, worker: RecipeWorker) -> None:
         """A rank is about to release a step. Sometimes kill one data group's leader before the release arrives, and
@@ -122,6 +126,10 @@ class RecipeLoad(SystemLoad):
             aggregators = (one for leader in server.shards.values() for one in leader._aggregators.values())
             held = any(one and one.summed for each in aggregators for one in each._rounds)
             self.cluster.counts["leaders killed between sum and apply"] += held
+            staged = any(
+                any(one.staged) for leader in server.shards.values() for one in leader._machine.shards.values()
+            )
+            self.cluster.counts["leaders killed between staging and release"] += held and staged
         super().stopped(node)
 
 

@@ -54,6 +54,8 @@ class Recipe(Training):
         self.counts: Counter[str] = Counter()
         self.other_squares: Callable[[int, Sequence[int]], list[float]] = lambda _step, _ranks: []
         """The squared norms of what the ranks push in a step besides dense blocks."""
+        self.tracked = ""
+        """The names of the tracked objects, for the plan."""
         self._clips = clips
         self._updates: defaultdict[int, dict[int, list[Attempt]]] = defaultdict(dict)
         """By step and block: the attempts that were summed."""
@@ -63,7 +65,7 @@ class Recipe(Training):
     def plan(self, step: int) -> Plan:
         source = stream(self._seed, f"plan {step}")
         groups = tuple(_varied(group, source) for group in self.spec.param_groups)
-        return Plan(groups, source.choice((1.0, 30.0, 1000.0)) if self._clips else None)
+        return Plan(groups, source.choice((1.0, 30.0, 1000.0)) if self._clips else None, self.tracked)
 
     def at(self, version: int) -> Array:
         if not self.known(version):

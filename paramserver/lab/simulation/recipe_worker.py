@@ -23,13 +23,15 @@ from paramserver.lab.simulation.recipe_reference import Attempt, Recipe
 from paramserver.lab.simulation.reference import Array
 from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S, SimulatedWorker
 from paramserver.server.shard.rank_values import GATHER_STEPS_KEPT
-from paramserver.wire.frames import PushKind
+from paramserver.wire.codecs import floats
+from paramserver.wire.frames import BlockFrame, PushKind
 from paramserver.wire.plan import Plan
 from paramserver.wire.records import Record
 from paramserver.wire.spec import Mode
 from paramserver.worker.errors import Gone, ParameterServerError
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.local_update import LocalStep
 from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.retry import Budget
 
@@ -56,6 +58,11 @@ class Script:
     offered: defaultdict[tuple[int, str], set[tuple[int, bytes]]] = field(default_factory=lambda: defaultdict(set))
     gathered: dict[tuple[int, str], dict[int, bytes]] = field(default_factory=dict)
     """By position and key: the ranks' values, and the first result that a rank received."""
+    resumed_early: set[tuple[int, int]] = field(default_factory=set)
+    """Those of `resumed` that sent that step early."""
+
+    def __post_init__(self) -> None:
+        self.recipe.tracked = KEY if self.tracks else ""
 
 
 class RecipeWorker(SimulatedWorker):
@@ -138,6 +145,7 @@ class RecipeWorker(SimulatedWorker):
         early = source.random() < 0.5 and engine.can_hold
         if early:
             sent = attempt(skips=False)
+            self._script.resumed_early |= self._script.resumed & {(self.rank, step)}
             control = self._begin(engine, tensors, step, plan, sent, source.randrange(layout.trained_blocks + 1))
             if not self._fixed and self._system.course(self.model).goal is None and source.random() < 0.15:
                 self.stand_still(1500)  # longer than the lease
@@ -178,7 +186,9 @@ class RecipeWorker(SimulatedWorker):
         control.leave_out(sent.absent)
         empty = [block for block in range(layout.blocks) if sent.absent.issuperset(layout.tensors_in(block))]
         kind = PushKind.SKIP if sent.values is None else PushKind.GRADIENT
-        engine.begin(step, kind, sent.values, tensors, empty, None if early is None else set(range(early)), control)
+        ready = None if early is None else set(range(early))
+        if (local := engine.begin(step, kind, sent.values, tensors, empty, ready, control).local) is not None:
+            self._count_local(local)
         changed = control.changed
 
         def releasing() -> None:
@@ -187,6 +197,25 @@ class RecipeWorker(SimulatedWorker):
 
         control.changed = releasing
         return control
+
+    def _count_local(self, local: LocalStep) -> None:
+        """Count the cases that a local update meets. `_train` checks its results."""
+        summed, applied = local.summed, local.applied
+
+        def counted_sum(frame: BlockFrame) -> None:
+            before = local.sums().get(frame.block)
+            summed(frame)
+            after = local.sums()[frame.block]
+            if before is not None and before.values is not None and after.values is not None:
+                other = floats(before.values).tobytes() != floats(after.values).tobytes()
+                self._counts["returned sums computed differently"] += other
+
+        def counted_update(frame: BlockFrame) -> bool:
+            done = applied(frame)
+            self._counts["blocks updated locally" if done else "blocks pulled with their state"] += 1
+            return done
+
+        vars(local).update(summed=counted_sum, applied=counted_update)
 
     # --- gathers (S18 gathers-are-final)
 
@@ -207,7 +236,8 @@ class RecipeWorker(SimulatedWorker):
         self._counts["gathers"] += 1
         self._counts["gathers repeated after a restart"] += result.get(self.rank, value) != value
         for rank in set(range(self._recipe.spec.ranks)) - set(result) if self._fixed else ():
-            if script.tracks or position == step or (rank, position) not in script.resumed:
+            past = script.resumed_early if position == step else script.resumed
+            if script.tracks or (rank, position) not in past:
                 raise Violated(f"{what}, but rank {rank} did not restart past it (S18 gathers-are-final)")
             self._counts["gathers that a rank restarted past"] += 1
 

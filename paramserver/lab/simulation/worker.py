@@ -24,6 +24,7 @@ from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_o
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.reader import Reader
 from paramserver.wire.frames import PushKind
+from paramserver.wire.spec import Mode
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
 from paramserver.worker.cluster.discovery import Discovery, Watchers
@@ -68,6 +69,8 @@ class SimulatedWorker:
         self._session = Session(
             CLUSTER.hex(), self._random.randbytes(16), self._random.randbytes(32), starts=0, rank=rank
         )
+        synchronous = system.training.spec.mode in (Mode.FIXED, Mode.ELASTIC)
+        self.local_update = synchronous and stream(system.cluster.seed, f"{self.name} updates").random() < 0.4
         self._closed = False
         self._still_until_us = 0
         self._loops: list[VirtualLoop] = []
@@ -180,6 +183,7 @@ class SimulatedWorker:
             model=described,
             codec=training.codecs.push[self.rank],
             weights_codec=training.codecs.weights[self.rank],
+            local_update=self.local_update,
         )
         reading: asyncio.Task[None] | None = None
         try:

@@ -334,6 +334,7 @@ class DataService:
                 part=request.part,
                 min_clocks=tuple(request.min_clocks),
                 pin=request.pin,
+                current=request.current,
             )
         )
         place = self._turns.join() if request.patient else None

@@ -47,8 +47,10 @@ class Outbox:
     def reply(self, frame: BlockFrame) -> None:
         if frame.status not in (BlockStatus.STREAM_OPEN, BlockStatus.SUMMED):
             self.unanswered -= 1
-        counted = len(frame.payload) > 0 and self._hold(frame)
-        if len(frame.payload) and not counted and self._replies:
+        # A sum cannot be pulled, and its leader holds it anyway. REPLIES_MAX limits how many wait.
+        has_weights = len(frame.payload) > 0 and frame.status is not BlockStatus.SUMMED
+        counted = has_weights and self._hold(frame)
+        if has_weights and not counted and self._replies:
             frame = replace(frame, payload=b"", crc=0)
             self.bare += 1
         self._replies.append((frame, counted))

@@ -57,6 +57,7 @@ class Wanted:
     part: int = 0
     min_clocks: tuple[int, ...] = ()
     pin: int = 0
+    current: bool = False
 
     def of(self, block: int) -> BlockRead:
         return BlockRead(
@@ -69,6 +70,7 @@ class Wanted:
             part=self.part,
             min_clocks=self.min_clocks,
             pin=self.pin,
+            current=self.current,
         )
 
 
@@ -241,6 +243,8 @@ def checked(wanted: Wanted) -> Wanted:
         raise invalid(field, "min_version as well, because an exact version is the same on every replica", "version")
     if wanted.part and not (wanted.exact or wanted.pin):
         raise invalid("part", "0, or an exact version with it", wanted.part)
+    if wanted.current and not wanted.exact:
+        raise invalid("current", "an exact version with it", "min_version")
     if wanted.linearizable and wanted.bounded_ms:
         raise invalid("bounded_ms", "0, as linearizable is set", wanted.bounded_ms)
     if wanted.bounded_ms > BOUNDED_MS_MAX:

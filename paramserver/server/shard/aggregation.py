@@ -13,18 +13,19 @@ and apply decides which counts. Must not know: leadership (`leader.py` drops and
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import field, replace
-from typing import Protocol
+from dataclasses import replace
+from typing import Any, Protocol
 
-from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.server.shard.encodings import EncodedBlock
-from paramserver.server.shard.kinds import Sum, sum_of
+from paramserver.server.shard.kinds import sum_of
 from paramserver.server.shard.open_sum import Complete, SumFailure, Summed
 from paramserver.server.shard.proposer import Proposer
 from paramserver.server.shard.releases import Releases
 from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, Updated
+from paramserver.server.shard.rounds import Round
 from paramserver.server.shard.spectator import Spectator
+from paramserver.server.shard.staging import ReleasedSums
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.streams import PushStream, StreamState
 from paramserver.wire.codecs import Codec
@@ -36,33 +37,6 @@ from paramserver.wire.spec import Mode
 SUM_THREAD = "sum"
 OF_OLD_STATE = frozenset({Reason.FAR_AHEAD, Reason.OUT_OF_ORDER})
 """Refusals that may mean this leader is out of date. It confirms its leadership before it sends them."""
-
-
-@dataclass(slots=True, eq=False)
-class Round:
-    """Contributions to one (block, step). `alive` turns false when the round is answered or dropped; later results from
-    the sum thread or the log are ignored."""
-
-    index: int
-    step: int
-    view: int
-    sum: Sum
-    plan: bytes = b""
-    clips: bool = False
-    contributors: int = 0
-    checksums: set[int] = field(default_factory=set)
-    holders: int = 0
-    """The ranks that must release the sum before it is proposed, as a bit mask (S15 held-sums)."""
-    summed: Summed | None = None
-    """The complete sum, while it waits for them. It counts as proposed, so the window moves past it."""
-    proposed: bool = False
-    alive: bool = True
-    complete: Complete | None = None
-    """The command, once every rank has contributed. Apply refuses it during a hold; afterwards it is proposed again."""
-    held_bytes: int = 0
-    """What its contributions take of the node's `SumWindow`."""
-    waiting: dict[PushStream, bool] = field(default_factory=dict)
-    """Streams to answer, each with whether it wants the weights."""
 
 
 class AggregatorHost(Proposer, Protocol):
@@ -100,6 +74,7 @@ class GradientAggregator:
         self._held: list[Round] = []
         """Rounds whose command apply refused because of a hold."""
         self._releases = Releases()
+        self._released = ReleasedSums(shard.info.create, leader, self._refused)
         self._passed: dict[int, tuple[int, int]] = {}
         """By rank: its pushes show that it will join no gather before this one (`rank_values.order_of`)."""
         self.streams: dict[int, PushStream] = {}
@@ -124,6 +99,7 @@ class GradientAggregator:
         self._retry.clear()
         self._held.clear()
         self._releases.clear()
+        self._released.clear()
         self._rewind()
 
     def _rewind(self) -> None:
@@ -142,7 +118,7 @@ class GradientAggregator:
         self._want()
         lowest = min(self._versions)
         hello = self._frame(self.info.block_at(0), lowest, lowest, BlockStatus.STREAM_OPEN)
-        self._leader.effects.post(stream.sink.reply, replace(hello, holds=True))
+        self._leader.effects.post(stream.sink.reply, replace(hello, holds=True, returns_sums=True))
         self.try_held(stream)
 
     def leave(self, stream: PushStream) -> None:
@@ -157,7 +133,7 @@ class GradientAggregator:
         if self.streams:
             return
         for round_ in self._rounds:
-            if round_ is None or round_.complete is not None:
+            if round_ is None or (round_.proposed and round_.summed is None):
                 continue
             if round_.contributors != self._all_ranks or self._releases.awaited(round_.step, round_.holders):
                 self._leader.count("sums_dropped")
@@ -249,8 +225,11 @@ class GradientAggregator:
                 self._take(stream, frame, index, wants)
         stream.position = (step, index)
         if frame.block == 0 and self._may_skip_gathers(stream.rank, step):
-            # A resumed step is never sent early. Any other one may be, and the rank can then still gather for it.
-            self._passed[stream.rank] = (step + 1, 0) if step == stream.hello.resumed_step else (step, step)
+            # A rank can still gather for a step that it sends early. It sends a resumed step early only to get the
+            # sums back, and unless it tracks its state, it may have restarted past such a gather.
+            exact = frame.hold and bool(decode_plan(frame.plan, self.info.create.spec).tracked)
+            resumed = step == stream.hello.resumed_step and not exact
+            self._passed[stream.rank] = (step + 1, 0) if resumed else (step, step)
             self._leader.values_changed()
         return True
 
@@ -349,7 +328,7 @@ class GradientAggregator:
             info = self.info
             clips = decode_plan(frame.plan, info.create.spec).max_grad_norm is not None
             open_sum = sum_of(info, index)(info, frame.block, frame.step, frame.plan, clips=clips)
-            round_ = Round(index, frame.step, info.view.number, open_sum, frame.plan, clips)
+            round_ = Round(index, frame.block, frame.step, info.view.number, open_sum, frame.plan, clips)
             self._rounds[index] = round_
         open_round, rank = round_, stream.rank
         first = not open_round.contributors
@@ -380,6 +359,7 @@ class GradientAggregator:
                 self._free_window_space(round_, round_.held_bytes)
                 self._report_sum(round_, round_.waiting)
                 self._propose_if_released(round_)
+                self._stage_if_held(round_)
                 self._advance()
                 self.try_all_held()
             else:
@@ -387,22 +367,47 @@ class GradientAggregator:
         self._leader.effects.flush()
 
     def _report_sum(self, round_: Round, streams: Iterable[PushStream]) -> None:
-        """Send the norm of a held sum to the ranks, which add up those of all blocks (S16 one-norm)."""
-        if round_.summed is None or not round_.clips:
+        """Send the norm of a clipped sum to the ranks, which add up those of all blocks (S16 one-norm). Ranks that
+        update their own copy get every sum itself."""
+        if (summed := round_.summed) is None:
             return
-        block = self.info.block_at(round_.index)
-        frame = self._frame(block, round_.step, round_.step, BlockStatus.SUMMED, norm=round_.summed.norm)
-        frame = replace(frame, scalars=round_.summed.squares)
+        frames: dict[bool, BlockFrame] = {}
         for stream in streams:
-            if stream.state is StreamState.OPEN:
-                self._leader.effects.post(stream.sink.reply, frame)
+            wants = stream.hello.want_sums
+            if stream.state is StreamState.OPEN and (wants or round_.clips):
+                if wants not in frames:
+                    frames[wants] = self._sum_frame(round_, summed, with_values=wants)
+                self._leader.effects.post(stream.sink.reply, frames[wants])
+
+    def _sum_frame(self, round_: Round, summed: Summed, *, with_values: bool) -> BlockFrame:
+        step, grouped = round_.step, summed.command.grouped
+        fields: dict[str, Any] = {"norm": summed.norm, "scalars": summed.squares}
+        if with_values:
+            fields |= {"divisor": self.info.divisor, "absent": 0 if grouped is None else grouped.absent}
+        values = summed.values if with_values else None
+        return self._frame(round_.block, step, step, BlockStatus.SUMMED, values, **fields)
+
+    def _stage_if_held(self, round_: Round) -> None:
+        """Replicate a sum that waits for its release (S19 staged-sums)."""
+        if round_.summed is not None and round_.summed.values is not None and self.info.stages(round_.block):
+            self._leader.count("sums_staged")
+            round_.staged, round_.complete = True, round_.summed.staged()
+            self._propose(round_, round_.complete)
 
     def _propose_if_released(self, round_: Round) -> None:
         if round_.summed is None or self._releases.awaited(round_.step, round_.holders):
             return
-        norm = self._releases.norm(round_.holders) if round_.clips else NO_NORM
-        round_.complete, round_.summed = round_.summed.complete(norm), None
-        self._propose(round_, round_.complete)
+        summed, round_.summed = round_.summed, None
+        round_.norm = self._releases.norm(round_.holders) if round_.clips else NO_NORM
+        if not round_.staged:
+            round_.complete = summed.complete(round_.norm)
+        self._propose_update(round_)
+
+    def _propose_update(self, round_: Round) -> None:
+        if round_.staged:
+            self._released.add(round_)
+        elif round_.complete is not None:
+            self._propose(round_, round_.complete)
 
     def _handle_failure(self, round_: Round, outcome: SumFailure) -> None:
         """End the stream of the rank at fault, or all streams if the sum overflowed. They may send the block again."""
@@ -429,21 +434,28 @@ class GradientAggregator:
         def done(outcome: Outcome) -> None:
             self._handle_proposal(round_, complete, outcome)
 
-        self._leader.effects.post(self._leader.propose, complete.payload, complete.crc, done)
+        def propose() -> None:
+            round_.logged = True  # a refusal resets this before the call returns
+            self._leader.propose(complete.payload, complete.crc, done)
+
+        self._leader.effects.post(propose)
 
     def _handle_proposal(self, round_: Round, complete: Complete, outcome: Outcome) -> None:
         """Handle a refused proposal; the result of a committed one arrives in `applied`. If the outcome is unknown, the
         round stays proposed until the term ends: a second command would only be answered as a duplicate (bug:
         retry_applies_twice)."""
         if round_.alive and isinstance(outcome, Refused):
+            round_.logged = False
             if outcome.busy:
                 self._retry.append((round_, complete))
-            elif outcome.full:
-                self._leader.count("pushes_refused_disk_full")
-                self.end_all(disk_full(self._leader.group))
             else:
-                self.end_all(self._leader.not_leader())
+                self._refused(outcome)
         self._leader.effects.flush()
+
+    def _refused(self, outcome: Refused) -> None:
+        if outcome.full:
+            self._leader.count("pushes_refused_disk_full")
+        self.end_all(disk_full(self._leader.group) if outcome.full else self._leader.not_leader())
 
     def propose_again(self) -> None:
         """Retry what the log was too busy to take. Called after entries were applied, when it has space again."""
@@ -451,12 +463,13 @@ class GradientAggregator:
         for round_, complete in waiting:
             if round_.alive:
                 self._propose(round_, complete)
+        self._released.propose_again()
 
     def drained(self) -> bool:
         """Whether every complete sum is in the log. Incomplete ones are not worth waiting for."""
         whole = self._all_ranks
         waiting = any(one is not None and not one.proposed and one.contributors == whole for one in self._rounds)
-        return not waiting and not self._retry
+        return not waiting and not self._retry and not self._released
 
     @property
     def _all_ranks(self) -> int:
@@ -530,8 +543,8 @@ class GradientAggregator:
             return  # it is called again when contributions are taken
         held, self._held = self._held, []
         for round_ in held:
-            if round_.alive and round_.complete is not None:
-                self._propose(round_, round_.complete)
+            if round_.alive:
+                self._propose_update(round_)
         self.try_all_held()
 
     def end_all(self, refusal: Refusal) -> None:
@@ -579,11 +592,15 @@ class GradientAggregator:
         sum thread does."""
         block, encodings = self.info.block_at(index), state.encodings
         codec = None if codec is None else self.info.codec_of(block, codec)
+        fields: dict[str, Any] = {"norm": state.norm, "identical": identical}
+        if any(stream.hello.want_sums for stream in streams):
+            digest = state.digest if isinstance(state, Updated) else state.digest_of(state.version)
+            fields |= {"digest": digest, "learning_rate": self.info.steps.rate_at(step)}
 
         def reply(encoded: EncodedBlock | None) -> None:
-            frame = self._frame(block, step, state.version, status, encoded, state.norm, identical)
             if encoded is None and encodings is not None:
-                frame = replace(frame, crc=state.crc)  # lets a rank see that its copy of the block is still current
+                fields["crc"] = state.crc  # lets a rank see that its copy of the block is still current
+            frame = self._frame(block, step, state.version, status, encoded, **fields)
             for stream in streams:
                 if stream.state is StreamState.OPEN:
                     self._leader.effects.post(stream.sink.reply, frame)
@@ -606,22 +623,19 @@ class GradientAggregator:
         version: int,
         status: BlockStatus,
         encoded: EncodedBlock | None = None,
-        norm: float = NO_NORM,
-        identical: bool = False,
+        **fields: Any,
     ) -> BlockFrame:
+        if encoded is not None:
+            fields |= {"codec": encoded.codec, "crc": encoded.crc, "payload": encoded.payload}
         return BlockFrame(
             block=block,
             step=step,
             version=version,
             status=status,
-            codec=Codec.FP32 if encoded is None else encoded.codec,
-            crc=0 if encoded is None else encoded.crc,
             view=self.info.view.number,
             term=self._leader.term,
-            norm=norm,
-            identical=identical,
             warnings=self.shard.warnings(block),
-            payload=b"" if encoded is None else encoded.payload,
+            **fields,
         )
 
     def _far_ahead(self, frame: PushFrame, version: int) -> Refusal:

@@ -19,7 +19,7 @@ from paramserver.server.shard.results import Duplicate, Rejected, Updated
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.streams import PushStream, StreamState
 from paramserver.wire import clocks
-from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
+from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
 from paramserver.wire.plan import decode_plan
 
@@ -162,11 +162,8 @@ class AsyncPushes(GradientAggregator):
             if self._is_open(push) and isinstance(outcome, Refused):
                 if outcome.busy:
                     self._unlogged.append((push, command))
-                elif outcome.full:
-                    self._leader.count("pushes_refused_disk_full")
-                    self.end_all(disk_full(self._leader.group))
                 else:
-                    self.end_all(self._leader.not_leader())
+                    self._refused(outcome)
             self._leader.effects.flush()
 
         if self._is_open(push):

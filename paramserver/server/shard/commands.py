@@ -17,14 +17,18 @@ there are more than six numbers, all of them follow the values instead.
 
 Kind 5 updates the rows of tables (`server/table/commands.py`).
 
+Kinds 6 and 7 are kinds 1 and 4 for a staged sum, which replicas keep until `ApplyStaged` gives its norm.
+
 All others are two bytes and a `ShardCommand` of the .proto. Invariant: `decode(encode(c)) == c`; decoding checks every
 range before anything is used and raises only `CommandError`. Must not know: state, leaders, streams.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import struct
+from dataclasses import asdict, replace
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -45,6 +49,10 @@ from paramserver.wire.protos import View, shared_spec_proto, spec_from_proto, vi
 from paramserver.wire.spec import BLOCK_BYTES_MAX, ModelSpec
 
 UPDATE, INITIAL, LOADED, GROUPED, OTHER = 1, 2, 3, 4, 0x10
+STAGED, STAGED_GROUPED = 6, 7
+_UPDATE_KINDS = ((UPDATE, GROUPED), (STAGED, STAGED_GROUPED))
+"""By whether the sum is staged, and whether the model has parameter groups."""
+_WITH_HEADER = (UPDATE, INITIAL, LOADED, GROUPED, STAGED, STAGED_GROUPED)
 FORMAT = 1
 HEADER_BYTES = 128
 _HEADER = struct.Struct("<BBBBIQIIQQQQIIf60x")
@@ -73,7 +81,7 @@ class Grouped:
 class UpdateBlock:
     """Take `block` from version `step` to `step + 1`. `values` (elements,) is the sum over `contributors`, in `codec`
     once it was encoded; None for a skip and for an empty one. `learning_rate` overrides the optimizer's for this
-    step."""
+    step. `staged`: keep the sum, and apply it only when `ApplyStaged` names it."""
 
     model: int
     generation: int
@@ -88,6 +96,19 @@ class UpdateBlock:
     learning_rate: float | None = None
     values: Values | None = None
     grouped: Grouped | None = None
+    staged: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ApplyStaged:
+    """Apply the sums that were staged for these blocks in that view and step. `norm`: as in `Grouped`."""
+
+    model: int
+    generation: int
+    view: int
+    step: int
+    norm: float
+    blocks: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -238,7 +259,7 @@ Small: TypeAlias = (
     | LoadRows
     | ReviseTables
 )
-Command: TypeAlias = UpdateBlock | InitialBlock | Small
+Command: TypeAlias = UpdateBlock | ApplyStaged | InitialBlock | Small
 Buffer: TypeAlias = npt.NDArray[np.uint8]
 
 
@@ -272,7 +293,7 @@ def encode_update(command: UpdateBlock, buffer: Buffer | None = None) -> memoryv
     _HEADER.pack_into(
         buffer.data,
         0,
-        UPDATE if grouped is None else GROUPED,
+        _UPDATE_KINDS[command.staged][grouped is not None],
         FORMAT,
         command.kind,
         command.codec,
@@ -384,6 +405,8 @@ def encode(command: Command) -> bytes | memoryview:
         case SetView():
             message.set_view.model, message.set_view.generation = command.model, command.generation
             message.set_view.view.CopyFrom(view_to_proto(command.view))
+        case ApplyStaged():
+            message = pb.ShardCommand(apply_staged=pb.ApplyStaged(**asdict(command)))
         case plain:
             fill(getattr(message, _PLAIN_NAMES[type(plain)]), plain)
     return bytes((OTHER, FORMAT)) + message.SerializeToString()
@@ -401,7 +424,7 @@ def decode(payload: bytes | memoryview) -> Command:
         raise CommandError(f"format {format_} of command kind {kind} is unknown; this server knows {FORMAT}")
     if kind == OTHER:
         return _decode_other(bytes(payload[2:]))
-    if kind not in (UPDATE, INITIAL, LOADED, GROUPED):
+    if kind not in _WITH_HEADER:
         raise CommandError(f"command kind {kind} is unknown")
     if len(payload) < HEADER_BYTES:
         raise CommandError(f"a header has {HEADER_BYTES} bytes, here are {len(payload)}")
@@ -418,12 +441,16 @@ class Target:
     gradient: bool
 
 
-def target_of(payload: bytes | memoryview) -> Target | None:
-    """Of an update or of initial values, without decoding all of it; None for anything else."""
-    if len(payload) < HEADER_BYTES or payload[0] not in (UPDATE, INITIAL, LOADED, GROUPED):
-        return None
-    _, _, what, _, _, model, _, block, *_ = _HEADER.unpack_from(payload)
-    return Target(model, block, payload[0] in (INITIAL, LOADED), what == PushKind.GRADIENT)
+def targets_of(payload: bytes | memoryview) -> list[Target]:
+    """The blocks that a command changes. Their values are not decoded."""
+    if len(payload) >= HEADER_BYTES and payload[0] in (UPDATE, INITIAL, LOADED, GROUPED):
+        _, _, what, _, _, model, _, block, *_ = _HEADER.unpack_from(payload)
+        return [Target(model, block, payload[0] in (INITIAL, LOADED), what == PushKind.GRADIENT)]
+    if len(payload) and payload[0] == OTHER:
+        with contextlib.suppress(CommandError):
+            if isinstance(command := decode(payload), ApplyStaged):
+                return [Target(command.model, block, initial=False, gradient=True) for block in command.blocks]
+    return []
 
 
 def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | InitialBlock:
@@ -453,8 +480,12 @@ def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | Init
     given = bool(flags & _RATE_GIVEN)
     if given:
         _rate(rate)
-    grouped, payload = _grouped(payload) if kind == GROUPED else (None, payload)
+    grouped, payload = _grouped(payload) if kind in (GROUPED, STAGED_GROUPED) else (None, payload)
+    staged = kind in (STAGED, STAGED_GROUPED)
+    if staged and what != PushKind.GRADIENT:
+        raise CommandError(f"a staged sum is a gradient, not {what}")
     return UpdateBlock(
+        staged=staged,
         grouped=grouped,
         model=model,
         generation=generation,
@@ -504,7 +535,7 @@ def _values(payload: bytes | memoryview, elements: int, codec: int) -> Values | 
     return codecs.received(codec, memoryview(payload)[HEADER_BYTES:], elements) if elements else None
 
 
-def _decode_other(data: bytes) -> Small:
+def _decode_other(data: bytes) -> Small | ApplyStaged:
     message = pb.ShardCommand()
     try:
         message.ParseFromString(data)
@@ -522,6 +553,11 @@ def _decode_other(data: bytes) -> Small:
             case "set_view":
                 change = message.set_view
                 return SetView(model=change.model, generation=change.generation, view=view_from_proto(change.view))
+            case "apply_staged":
+                named: ApplyStaged = read(ApplyStaged, message.apply_staged)
+                if not is_norm(named.norm):
+                    raise CommandError(f"norm {named.norm}")
+                return replace(named, step=_step(named.step), blocks=tuple(named.blocks))
             case None:
                 raise CommandError("a ShardCommand of an unknown kind")
             case plain:

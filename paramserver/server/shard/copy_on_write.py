@@ -12,8 +12,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable
+from typing import TypeAlias
 
 from paramserver.wire.layout import Flat
+
+Lent: TypeAlias = Flat | memoryview
 
 
 class CopyOnWriteCost:
@@ -39,28 +42,28 @@ class BorrowedBlock:
 
     __slots__ = ("_bytes", "_cost", "_shared", "returned")
 
-    def __init__(self, cost: CopyOnWriteCost, buffers: Iterable[Flat]) -> None:
+    def __init__(self, cost: CopyOnWriteCost, buffers: Iterable[Lent]) -> None:
         self._cost = cost
         self._shared = {id(buffer): buffer.nbytes for buffer in buffers}
         """Id -> bytes of buffers that the state holds too. The snapshot keeps them alive, so their ids stay unique."""
         self._bytes = 0
         self.returned = False
 
-    def would_cost(self, dropped: Iterable[Flat]) -> int:
+    def would_cost(self, dropped: Iterable[Lent]) -> int:
         """How many more bytes it would cost if the state dropped these."""
         with self._cost.lock:
             if self.returned or self._cost.closed:
                 return 0
             return sum(self._shared.get(key, 0) for key in {id(buffer) for buffer in dropped})
 
-    def borrowed(self, buffers: Iterable[Flat]) -> bool:
+    def borrowed(self, buffers: Iterable[Lent]) -> bool:
         """Whether any of these must not be written to."""
         with self._cost.lock:
             if self.returned or self._cost.closed:
                 return False
             return any(id(buffer) in self._shared for buffer in buffers)
 
-    def dropped(self, buffers: Iterable[Flat]) -> None:
+    def dropped(self, buffers: Iterable[Lent]) -> None:
         """The state has dropped these."""
         with self._cost.lock:
             if self.returned or self._cost.closed:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from paramserver.consensus.core.interface import GroupId, NodeId, Payload, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, WorkerThreads
+from paramserver.server.known_answers import STRIPES
 from paramserver.server.shard.aggregation import SUM_THREAD, GradientAggregator, view_changed
 from paramserver.server.shard.async_pushes import aggregator_for
 from paramserver.server.shard.divergence import DivergenceMonitor
@@ -25,7 +26,7 @@ from paramserver.server.shard.initialization import Initialization, already_open
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.reads import BlockRead, Reads, Value, Waiter, not_open, stale_epoch, unknown_model
-from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Updated
+from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Updated, each
 from paramserver.server.shard.spectator import Spectator
 from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.streams import InitialStream, PushStream, Sink, Stream, StreamState
@@ -33,6 +34,7 @@ from paramserver.server.shard.window import SumWindow
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import Hello
+from paramserver.wire.listing import listed
 
 T = TypeVar("T")
 ALARMS_KEPT = 64
@@ -295,9 +297,9 @@ class ShardLeader:
     def applied(self, batch: Sequence[Applied]) -> None:
         touched: dict[int, None] = {}
         for item in batch:
-            model = self._handle_result(item.result)
-            if model is not None:
-                touched[model] = None
+            for result in each(item.result):
+                if (model := self._handle_result(result)) is not None:
+                    touched[model] = None
         if self._leading:
             for aggregator in self._aggregators.values():
                 aggregator.propose_again()
@@ -408,6 +410,8 @@ class ShardLeader:
             raise invalid("hello.rank", f"0 to {ranks - 1}", hello.rank)
         if not info.is_open:
             raise not_open(hello.model)
+        if hello.want_sums and not info.create.stride:
+            self._check_all_return_sums()
         view = info.view
         if hello.view > view.number:
             return False
@@ -429,6 +433,15 @@ class ShardLeader:
         if hello.view < view.number:
             raise view_changed(view.number)
         return True
+
+    def _check_all_return_sums(self) -> None:
+        if nodes := listed((f"node {node}" for node in self.lacking(STRIPES)), ", "):
+            raise Refusal(
+                Reason.CONFLICT,
+                f"local_update=True needs support on every node, and {nodes} may run an older version",
+                field="hello.want_sums",
+                hint=f"upgrade or start {nodes} with this server's version, or pass local_update=False",
+            )
 
     def _info(self, hello: Hello) -> ShardInfo:
         aggregator = self._aggregators.get(hello.model)

@@ -20,6 +20,7 @@ from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Entry, GroupId, Payload
 from paramserver.server.shard import snapshots
 from paramserver.server.shard.commands import (
+    ApplyStaged,
     CreateShard,
     DeleteShard,
     HoldShard,
@@ -33,19 +34,19 @@ from paramserver.server.shard.commands import (
     Small,
     UnpinShard,
     UpdateBlock,
-    target_of,
+    targets_of,
 )
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.kinds import decode, new_shard
 from paramserver.server.shard.rank_values import AddGathered, PutState, ValuesRejected
-from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Result, Stored, Updated
-from paramserver.server.shard.state import Shard, first_info
+from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Result, Several, Stored, Updated
+from paramserver.server.shard.state import Shard, Staged, first_info
 from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Hold, Pin, RateFrom
 from paramserver.wire import clocks
 from paramserver.wire.errors import Refusal
-from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, SKIPPED, PushKind
 from paramserver.wire.plan import decode_plan
 from paramserver.wire.spec import Mode, ModelSpec
 from paramserver.wire.tables.limits import limits_of
@@ -78,6 +79,10 @@ class ShardMachine:
             return Rejected(reason=RejectReason.MALFORMED, message=str(error))
         with np.errstate(all="ignore"):
             match command:
+                case UpdateBlock(staged=True):
+                    return self._stage(Staged(command, memoryview(entry.payload)))
+                case ApplyStaged():
+                    return Several(tuple(self._apply_staged(command, block) for block in command.blocks))
                 case UpdateBlock():
                     return self._update(command)
                 case InitialBlock():
@@ -119,10 +124,12 @@ class ShardMachine:
 
     def _would_cost(self, payload: Payload) -> int:
         """How much more memory the snapshot being written would cost after this command, at most."""
-        target = target_of(payload)
-        shard = self.shards.get(target.model) if target is not None else None
-        index = shard.info.index_of(target.block) if target is not None and shard is not None else None
-        return 0 if target is None or shard is None or index is None else shard.would_cost(index, target)
+        cost = 0
+        for target in targets_of(payload):
+            shard = self.shards.get(target.model)
+            if shard is not None and (index := shard.info.index_of(target.block)) is not None:
+                cost += shard.would_cost(index, target)
+        return cost
 
     def end_snapshot(self) -> None:
         snapshot_cost, self.snapshot_cost = self.snapshot_cost, None
@@ -142,7 +149,35 @@ class ShardMachine:
 
     # --- updates -----------------------------------------------------------------------------------------------------
 
-    def _update(self, command: UpdateBlock) -> Updated | Duplicate | Rejected | Stored:
+    def _stage(self, staged: Staged) -> Duplicate | Rejected | Stored:
+        command = staged.command
+        checked = self._check(command)
+        if not isinstance(checked, tuple):
+            return checked
+        shard, index = checked
+        if not shard.info.stages(command.block):
+            return _rejected(command, RejectReason.MALFORMED)
+        shard.stage(index, staged)
+        return Stored(model=command.model, block=command.block, epoch=0)
+
+    def _apply_staged(self, command: ApplyStaged, block: int) -> Updated | Duplicate | Rejected | Stored:
+        """The update that the leader would have logged at the release, had it not staged the sum (S19 staged-sums)."""
+        found = self._find(command.model, command.generation)
+        index = None if isinstance(found, RejectReason) else found.info.index_of(block)
+        staged, version = None, 0
+        if isinstance(found, Shard) and index is not None:
+            staged, version = found.staged[index], found.published[index].version
+        if version > command.step:
+            return Duplicate(model=command.model, block=block, step=command.step, version=version)
+        if staged is None or (staged.command.view, staged.command.step) != (command.view, command.step):
+            return _rejected(command, RejectReason.NOT_STAGED, version, block)
+        update = staged.command
+        grouped = None if update.grouped is None else replace(update.grouped, norm=command.norm)
+        kind = PushKind.SKIP if command.norm == SKIPPED else update.kind
+        return self._update(replace(update, staged=False, grouped=grouped, kind=kind))
+
+    def _check(self, command: UpdateBlock) -> tuple[Shard, int] | Duplicate | Rejected:
+        """The shard and the block's index, if the command is the block's next update."""
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
             return _rejected(command, found)
@@ -172,7 +207,15 @@ class ShardMachine:
             return _rejected(command, RejectReason.MALFORMED, version)
         if ticks and min(ticks) < clocks.floor(spec, command.step):
             return _rejected(command, RejectReason.AHEAD, version)
-        if not ticks and info.steps.holds(command.step):
+        return found, index
+
+    def _update(self, command: UpdateBlock) -> Updated | Duplicate | Rejected | Stored:
+        checked = self._check(command)
+        if not isinstance(checked, tuple):
+            return checked
+        found, index = checked
+        version = found.published[index].version
+        if not found.published[index].clocks and found.info.steps.holds(command.step):
             return _rejected(command, RejectReason.HELD, version)
         if command.kind is PushKind.GRADIENT:
             try:
@@ -507,14 +550,14 @@ def _fits(command: UpdateBlock, spec: ModelSpec) -> bool:
     return True
 
 
-def _rejected(command: UpdateBlock, reason: RejectReason, version: int = 0) -> Rejected:
+def _rejected(command: UpdateBlock | ApplyStaged, reason: RejectReason, version: int = 0, block: int = 0) -> Rejected:
+    """`block`: which one, if the command names several."""
+    block = command.block if isinstance(command, UpdateBlock) else block
     return Rejected(
         reason=reason,
-        message=(
-            f"update of model {command.model} block {command.block} step {command.step} view {command.view}: {reason}"
-        ),
+        message=f"update of model {command.model} block {block} step {command.step} view {command.view}: {reason}",
         model=command.model,
-        block=command.block,
+        block=block,
         step=command.step,
         view=command.view,
         version=version,

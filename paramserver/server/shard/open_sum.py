@@ -12,13 +12,14 @@ from __future__ import annotations
 import math
 import operator
 import threading
-from dataclasses import replace
+from dataclasses import field, replace
 from functools import reduce
 
 import numpy as np
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock, encode_update, new_buffer
+from paramserver.server.shard.encodings import EncodedBlock
 from paramserver.server.shard.state import ShardInfo
 from paramserver.wire.buffers import SentBuffers, average
 from paramserver.wire.checksum import crc32c, joined_crc32c
@@ -31,6 +32,7 @@ from paramserver.wire.codecs import (
     first_beyond,
     first_non_finite,
     floats,
+    payload_bytes,
     scan,
 )
 from paramserver.wire.errors import Reason, Refusal, invalid
@@ -64,6 +66,12 @@ class Summed:
     holds_buffers: bool
     squares: tuple[float, ...] = ()
     """If given, numbers whose exact sum is the squared norm."""
+    values: EncodedBlock | None = field(default=None, kw_only=True)
+    """The sum within `buffer`, for ranks that update their own copy of the model."""
+
+    def staged(self) -> Complete:
+        """The command that stages the sum. It takes the place of `complete`."""
+        return replace(self, command=replace(self.command, staged=True)).complete()
 
     def complete(self, norm: float = NO_NORM) -> Complete:
         """The command, with the norm of the whole gradient. Call it once; it reads no values."""
@@ -166,8 +174,6 @@ class OpenSum:
             crc = frame.crc
         if self._codec is not Codec.FP32:
             crc = None
-        elif crc is not None:
-            crc = crc32c(buffer.data[HEADER_BYTES + len(place) :], crc)  # continued over the trailer
         norm = norm_of(out) / self._info.divisor if self._clips else 0.0
         return self._command(PushKind.GRADIENT, buffer, crc, norm)
 
@@ -250,8 +256,9 @@ class OpenSum:
         )
 
     def _command(
-        self, kind: PushKind, buffer: Buffer | None = None, body_crc: int | None = None, norm: float = 0.0
+        self, kind: PushKind, buffer: Buffer | None = None, crc: int | None = None, norm: float = 0.0
     ) -> Summed:
+        """`crc`: of the values in `buffer`, if it is known."""
         info = self._info
         command = UpdateBlock(
             model=info.create.model,
@@ -267,11 +274,15 @@ class OpenSum:
             grouped=self._grouped(),
         )
         self._tree = None
-        if body_crc is None:
-            body_crc = 0 if buffer is None else crc32c(buffer.data[HEADER_BYTES:])
+        values, body_crc = None, 0
+        if buffer is not None:
+            end = HEADER_BYTES + payload_bytes(self._codec, self._elements)
+            payload = buffer.data[HEADER_BYTES:end].toreadonly()
+            values = EncodedBlock(self._codec, payload, crc32c(payload) if crc is None else crc)
+            body_crc = crc32c(buffer.data[end:], values.crc)  # continued over the trailer
         if kind is PushKind.SKIP or not math.isfinite(norm):
             norm = SKIPPED
-        return Summed(command, buffer, body_crc, norm, self._holds_buffers)
+        return Summed(command, buffer, body_crc, norm, self._holds_buffers, values=values)
 
 
 def check_crc(rank: int, frame: PushFrame, found: int) -> None:

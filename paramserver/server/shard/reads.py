@@ -40,6 +40,8 @@ class BlockRead:
     """In an asynchronous model: by rank, how many pushes the block must contain."""
     pin: int = 0
     """In an asynchronous model: the number of the pin whose state is read."""
+    current: bool = False
+    """Read `part` and the optimizer's scalars although `version` is not pinned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +121,8 @@ class Reads:
         block = shard.published[index]
         if (block.clocks and want.version is None) or want.min_clocks or want.pin:
             return self._read_asynchronous(shard, index, want, wake)
+        if want.current and want.version is not None:
+            return self._read_current(shard, index, want, want.version, wake)
         if want.version is not None and (pinned := _pinned(shard, index, want)) is not None:
             return pinned
         if want.part:
@@ -143,6 +147,23 @@ class Reads:
         return self._wait(
             want, want.version if want.version is not None else want.min_version or 0, block.version, wake
         )
+
+    def _read_current(
+        self, shard: Shard, index: int, want: BlockRead, version: int, wake: Callable[[], None]
+    ) -> Value | Waiter:
+        """The next update overwrites the optimizer's arrays. It needs the reader's contribution, unless an elastic
+        model has dropped that rank, so the reader verifies its copy with a digest (S20 checked-copies)."""
+        _check_part(shard, index, want.part)
+        block, private = shard.published[index], shard.private[index]
+        if block.version < version:
+            return self._wait(want, version, block.version, wake)
+        if block.version > version or block.encodings is None:
+            message = f"block {want.block}: the optimizer's state of version {version} is no longer kept"
+            raise Refusal(Reason.GONE, message, field="version", received=str(version), version=block.version)
+        if not want.part:
+            return Value(version, block.encodings, private.scalars)
+        array = private.slots[want.part - 1].copy()
+        return Value(version, Encodings(array, crc32c(array.data.cast("B"))))
 
     def _read_asynchronous(self, shard: Shard, index: int, want: BlockRead, wake: Callable[[], None]) -> Value | Waiter:
         block = shard.published[index]

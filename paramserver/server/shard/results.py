@@ -39,6 +39,8 @@ class RejectReason(StrEnum):
     """A hold stands at this step; the same command is accepted once it has ended."""
     PASSED = "PASSED"
     """Too late for that step. The highest version says how far the shard is."""
+    NOT_STAGED = "NOT_STAGED"
+    """The block has no staged sum of that view and step."""
     NUMBER = "NUMBER"
     """A change without a hold of its number, or a pin that had ended before it came."""
     TOO_MANY = "TOO_MANY"
@@ -97,7 +99,7 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stored:
-    """Initial values were taken, or a piece of an update whose other pieces have yet to arrive."""
+    """Initial values were taken, a sum was staged, or a piece of an update was kept until the others arrive."""
 
     model: int
     block: int
@@ -122,7 +124,19 @@ class Answer:
     """Of a model in rounds: blocks that are not at the lowest version."""
 
 
-Result: TypeAlias = Updated | Duplicate | Rejected | Stored | Answer
+@dataclass(frozen=True, slots=True)
+class Several:
+    """The result of `ApplyStaged`: one for each of its blocks."""
+
+    results: tuple[Updated | Duplicate | Rejected | Stored, ...]
+
+
+Result: TypeAlias = Updated | Duplicate | Rejected | Stored | Answer | Several
+
+
+def each(result: Result) -> tuple[Result, ...]:
+    """The results of a command, block by block."""
+    return result.results if isinstance(result, Several) else (result,)
 
 
 def encode_result(result: Result) -> bytes:

@@ -8,8 +8,10 @@ have no `ShardsDeleted` and a bare `CreateShard`, 1 no `ShardSteps`. Format 4 is
 groups or values of ranks, so that older servers can read every other snapshot. It adds, after each shard's blocks, a
 u32 count and that many `Gathered`, then the same for `RankRecord`, each behind its u32 length; a block's head has the
 high bits of its count of scalars. Format 6 is format 4 with tables, and is written only if a model has any: the rows of
-such a shard precede its blocks (`server/table/shard.py`). Chunks may be cut anywhere on the way. Invariants: loading
-gives the same digests as were dumped, or raises; nothing of the old state is touched. Must not know: files, networks.
+such a shard precede its blocks (`server/table/shard.py`). Format 7 is format 6 with striped shards, and is written only
+if there are any: each block of such a shard is followed by a u32 length and the command of its staged sum, or by a
+zero. Chunks may be cut anywhere on the way. Invariants: loading gives the same digests as were dumped, or raises;
+nothing of the old state is touched. Must not know: files, networks.
 """
 
 from __future__ import annotations
@@ -23,13 +25,13 @@ from typing import TypeAlias
 import numpy as np
 from google.protobuf.message import DecodeError
 
-from paramserver.server.shard.commands import create_from_proto, create_to_proto
+from paramserver.server.shard.commands import UpdateBlock, create_from_proto, create_to_proto, decode
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.errors import CommandError, SnapshotDamaged
 from paramserver.server.shard.kinds import new_shard
 from paramserver.server.shard.rank_values import Gathered, RankValues
-from paramserver.server.shard.state import DIGESTS_KEPT, Kept, Private, Published, Shard, first_info
+from paramserver.server.shard.state import DIGESTS_KEPT, Kept, Private, Published, Shard, Staged, first_info
 from paramserver.server.shard.step_state import Hold, Pin, RateFrom, Steps
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.checksum import DIGEST_BYTES, crc32c
@@ -71,8 +73,8 @@ def dump(
     """The state at the time of this call, as chunks. Any thread may take them, at any time. Each block is borrowed
     until its chunks are used up, and a chunk counts as used up when the next one is taken."""
     captured = [
-        (shard.info, list(zip(shard.published, shard.private, shard.kept, shard.lend(snapshot_cost), strict=True)))
-        for shard in shards
+        (one.info, list(zip(one.published, one.private, one.kept, one.staged, one.lend(snapshot_cost), strict=True)))
+        for one in shards
     ]
     values = [shard.values for shard in shards]
     rests = [shard.capture_rest() for shard in shards]
@@ -94,10 +96,13 @@ def dump(
             yield from rest
             blocks.reverse()
             while blocks:
-                seen, own, kept, borrowed = blocks.pop()
+                seen, own, kept, staged, borrowed = blocks.pop()
                 yield from _dump_block(seen, own, kept)
+                if info.create.stride:
+                    yield _COUNT.pack(0 if staged is None else len(staged.payload))
+                    yield from () if staged is None else (staged.payload,)
                 borrowed.give_back()
-                del seen, own, kept
+                del seen, own, kept, staged
             if magic >= MAGIC_4:
                 yield from _dump_values(of_ranks)
         yield magic
@@ -200,6 +205,8 @@ def _load_shard(reader: _Reader, magic: bytes, spill: Path | None) -> Shard:
     shard.restore_rest(reader.take)
     for index in range(info.size):
         _load_block(reader, shard, index)
+        if create.stride:
+            shard.staged[index] = _load_staged(reader, shard, index)
     if magic >= MAGIC_4:
         shard.values = _load_values(reader)
     return shard
@@ -264,6 +271,16 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
         shard.kept[index] = _load_kept(reader, shard, index)
     if known and shard.state_digest(index, version, weights) != known[-1][1]:
         raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: digest of version {version} differs")
+
+
+def _load_staged(reader: _Reader, shard: Shard, index: int) -> Staged | None:
+    if not (size := reader.count(PART_BYTES_MAX)):
+        return None
+    payload = memoryview(reader.take(size))
+    command = decode(payload)
+    if not (isinstance(command, UpdateBlock) and command.staged and command.block == shard.info.block_at(index)):
+        raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: another command than a staged sum")
+    return Staged(command, payload)
 
 
 def _load_kept(reader: _Reader, shard: Shard, index: int) -> Kept:

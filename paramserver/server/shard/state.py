@@ -17,7 +17,7 @@ import numpy as np
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.commands import CreateShard, Loaded, LoadRows, Target, UpdateBlock
-from paramserver.server.shard.copy_on_write import BorrowedBlock, CopyOnWriteCost
+from paramserver.server.shard.copy_on_write import BorrowedBlock, CopyOnWriteCost, Lent
 from paramserver.server.shard.encodings import Encodings
 from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.rank_values import NO_VALUES, RankValues
@@ -92,6 +92,11 @@ class ShardInfo:
     def codec_of(self, block: int, codec: Codec) -> Codec:
         """The codec in which the block is sent or logged when `codec` is asked for. Buffers are never rounded."""
         return Codec.FP32 if self.layout.holds_buffers(block) else codec
+
+    def stages(self, block: int) -> bool:
+        """Whether a held sum of the block is logged before its release. Every server that can store a striped model
+        supports that."""
+        return bool(self.create.stride) and block < self.layout.trained_blocks
 
     def must_be_finite(self, block: int) -> bool:
         return self.create.spec.non_finite is not NonFinite.ALLOW and not self.layout.holds_buffers(block)
@@ -199,10 +204,18 @@ class Kept:
         return self.weights.nbytes * (1 + len(self.slots))
 
 
+@dataclass(frozen=True, slots=True)
+class Staged:
+    """A sum that waits for `ApplyStaged`. `payload`: the bytes of its log entry, to which `command` refers."""
+
+    command: UpdateBlock
+    payload: memoryview
+
+
 class Shard:
     """One model's blocks in this group."""
 
-    __slots__ = ("_borrowed", "_optimizer", "info", "kept", "private", "published", "values", "wanted")
+    __slots__ = ("_borrowed", "_optimizer", "info", "kept", "private", "published", "staged", "values", "wanted")
 
     def __init__(self, info: ShardInfo) -> None:
         self.info = info
@@ -211,6 +224,8 @@ class Shard:
         self.kept: list[Kept | None] = [None] * info.size
         """For each block the pinned version once the block has reached it, and until then the version before, in case
         that step is never finished. Any thread may read it."""
+        self.staged: list[Staged | None] = [None] * info.size
+        """For each block, the sum that its next update will apply, if it was logged early (S19 staged-sums)."""
         self._borrowed: list[BorrowedBlock] | None = None
         """What the snapshot being written has borrowed, for each block. Used on the apply thread only."""
         self.wanted: frozenset[Codec] = frozenset()
@@ -347,6 +362,13 @@ class Shard:
 
     def set_view(self, view: View) -> None:
         self.info = replace(self.info, view=view)
+        for index in range(len(self.staged)):
+            self.stage(index, None)
+
+    def stage(self, index: int, staged: Staged | None) -> None:
+        """Replace the block's staged sum."""
+        self._release(index, _payloads(self.staged[index]))
+        self.staged[index] = staged
 
     def set_steps(self, steps: Steps) -> None:
         if steps.pin != self.info.steps.pin:
@@ -431,6 +453,8 @@ class Shard:
         before = self.published[index]
         if before.previous is not None and before.previous is not before.weights:
             self._release(index, (before.previous,))
+        if self.staged[index] is not None:
+            self.stage(index, None)
         weights.flags.writeable = False
         version = before.version + 1
         known = (*before.digests[1 - DIGESTS_KEPT :], (version, self.state_digest(index, version, weights)))
@@ -460,8 +484,8 @@ class Shard:
     def lend(self, cost: CopyOnWriteCost) -> list[BorrowedBlock]:
         """Let a snapshot borrow all blocks as they are now."""
         self._borrowed = [
-            BorrowedBlock(cost, (*_buffers(seen), *own.slots))
-            for seen, own in zip(self.published, self.private, strict=True)
+            BorrowedBlock(cost, (*_buffers(seen), *own.slots, *_payloads(staged)))
+            for seen, own, staged in zip(self.published, self.private, self.staged, strict=True)
         ]
         return self._borrowed
 
@@ -478,7 +502,7 @@ class Shard:
     def drop(self) -> None:
         """The model was deleted. A snapshot being written may still hold its buffers, and now has to pay for them."""
         for index, (seen, own) in enumerate(zip(self.published, self.private, strict=True)):
-            self._release(index, (*_buffers(seen), *own.slots))
+            self._release(index, (*_buffers(seen), *own.slots, *_payloads(self.staged[index])))
 
     def would_cost(self, index: int, target: Target) -> int:
         """How many more bytes the snapshot being written would cost after a command about that block."""
@@ -490,9 +514,9 @@ class Shard:
             dropped = (*dropped, block.weights)
         if block.previous is not None and block.previous is not block.weights:
             dropped = (*dropped, block.previous)
-        return self._borrowed[index].would_cost(dropped)
+        return self._borrowed[index].would_cost((*dropped, *_payloads(self.staged[index])))
 
-    def _release(self, index: int, buffers: tuple[Flat, ...]) -> None:
+    def _release(self, index: int, buffers: tuple[Lent, ...]) -> None:
         if self._borrowed is not None:
             self._borrowed[index].dropped(buffers)
 
@@ -507,6 +531,10 @@ class Shard:
         trained = layout.elements_in(below(numbers, layout.trained_blocks)) * FLOAT.itemsize
         return 2 * weights + trained * self.slots + self.kept_bytes() + self.values.nbytes
 
+    def staged_bytes_max(self) -> int:
+        """The memory that staged sums take during a step."""
+        return self.weight_bytes() if self.info.create.stride else 0
+
     def kept_bytes(self) -> int:
         """Bytes of the pinned version, even if it shares buffers with the present one."""
         return sum(one.nbytes for one in self.kept if one is not None)
@@ -515,6 +543,10 @@ class Shard:
 def _buffers(block: Published) -> tuple[Flat, ...]:
     held = (block.weights, block.previous if block.previous is not block.weights else None)
     return tuple(buffer for buffer in held if buffer is not None)
+
+
+def _payloads(staged: Staged | None) -> tuple[memoryview, ...]:
+    return () if staged is None else (staged.payload,)
 
 
 def first_info(create: CreateShard) -> ShardInfo:

@@ -1,0 +1,187 @@
+"""A worker's own copy of the weights and optimizer state, which it updates from the sums that the leaders return.
+
+With clipping, the new weights cannot exist before the last gradient, but each block's sum can. The leaders therefore
+return the sums during the backward pass, and the acknowledgments carry digests instead of weights. The worker runs the
+servers' update, and uses the result only if its digest is theirs (S20 checked-copies). Otherwise it pulls the block
+with its optimizer state. That one rule also covers a restart, a lost sum, and a sum that was computed again.
+
+Everything here runs on the client's event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection
+from dataclasses import dataclass
+
+import numpy as np
+
+from paramserver.wire.checksum import block_digest, crc32c
+from paramserver.wire.codecs import Codec, Values, encode, floats, received
+from paramserver.wire.frames import SKIPPED, BlockFrame
+from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.wire.optimizers import groups
+from paramserver.wire.optimizers.interface import Update
+from paramserver.wire.plan import decode_plan
+from paramserver.worker.errors import Gone
+from paramserver.worker.pull.blocks import ChecksumMismatch, put_block
+from paramserver.worker.pull.destination import HeldBlocks
+from paramserver.worker.pull.puller import Puller, Want
+
+log = logging.getLogger("paramserver")
+
+PULLED_STEPS_MAX = 5
+"""After this many consecutive steps that needed a pull, the cause is not a restart or a failover."""
+
+
+@dataclass(frozen=True, slots=True)
+class BlockState:
+    version: int
+    weights: Flat
+    slots: tuple[Flat, ...]
+    scalars: tuple[float, ...]
+
+    def digest(self) -> bytes:
+        return block_digest(self.version, (one.data.cast("B") for one in (self.weights, *self.slots)), self.scalars)
+
+
+@dataclass(frozen=True, slots=True)
+class ReturnedSum:
+    """`values` is None if the step is skipped or no rank had a gradient. `absent`: bit n is set if no rank had a value
+    for the block's n-th tensor."""
+
+    values: Values | None
+    divisor: int
+    absent: int
+
+
+class LocalCopy:
+    """Of one model handle. `puller` reads float32."""
+
+    def __init__(self, layout: Layout, puller: Puller) -> None:
+        self.layout = layout
+        self.puller = puller
+        self.blocks: dict[int, BlockState] = {}
+        """The blocks whose state is known to equal the servers'."""
+        self.pulled_steps = 0
+        """The number of consecutive steps, up to the last one, that needed a pull."""
+
+    def begin(self, step: int, plan: bytes, target: Values | HeldBlocks | None, codec: Codec) -> LocalStep:
+        return LocalStep(self, step, plan, target, codec)
+
+
+class LocalStep:
+    """The update of a `LocalCopy` by one step. The new weights are also written to `target`, rounded to `codec`."""
+
+    def __init__(
+        self, copy: LocalCopy, step: int, plan: bytes, target: Values | HeldBlocks | None, codec: Codec
+    ) -> None:
+        self._copy = copy
+        self._layout = copy.layout
+        self._step = step
+        self._plan = plan
+        self._target = target
+        self._codec = codec
+        self._sums: dict[int, ReturnedSum] = {}
+        self._awaited = set(range(copy.layout.trained_blocks))
+        self._unverified: dict[int, bytes] = {}
+        """The servers' digests of the acknowledged blocks that must be pulled."""
+        self._pulled = False
+        self.returned = asyncio.Event()
+        """Set when every trained block has its sum, or was applied without returning one."""
+
+    def summed(self, frame: BlockFrame) -> None:
+        """Keep a returned sum. It replaces one of an earlier view. Raises ChecksumMismatch."""
+        values = None
+        if len(frame.payload):
+            if crc32c(frame.payload) != frame.crc:
+                raise ChecksumMismatch(f"the sum of block {frame.block} arrived corrupted", "it is requested again")
+            values = received(frame.codec, frame.payload, self._layout.block_elements(frame.block))
+        self._sums[frame.block] = ReturnedSum(values, frame.divisor, frame.absent)
+        self._arrived(frame.block)
+
+    def _arrived(self, block: int) -> None:
+        self._awaited.discard(block)
+        if not self._awaited:
+            self.returned.set()
+
+    def sums(self) -> dict[int, ReturnedSum]:
+        """The sums that have been returned and not yet applied, by block."""
+        return dict(self._sums)
+
+    def applied(self, frame: BlockFrame) -> bool:
+        """Update an acknowledged block. Returns False if the block must be pulled instead."""
+        block = frame.block
+        before, total = self._copy.blocks.pop(block, None), self._sums.pop(block, None)
+        self._arrived(block)
+        self._unverified[block] = frame.digest
+        if before is None or before.version != self._step or total is None:
+            return False
+        return self._accept(block, self._updated(block, before, total, frame))
+
+    def _updated(self, block: int, before: BlockState, total: ReturnedSum, frame: BlockFrame) -> BlockState:
+        """The same operations as `Shard.update` and `Shard.pass_over`. The slots are overwritten."""
+        layout, spec = self._layout, self._layout.spec
+        if total.values is None or (frame.norm == SKIPPED and not layout.holds_buffers(block)):
+            scalars = (frame.norm, *before.scalars[1:]) if spec.param_groups else before.scalars
+            return BlockState(frame.version, before.weights, before.slots, scalars)
+        update = Update(
+            weights=before.weights,
+            gradient=total.values,
+            count=total.divisor,
+            slots=before.slots,
+            scalars=before.scalars,
+            out=np.empty(before.weights.size, FLOAT),
+            slots_out=before.slots,
+            learning_rate=frame.learning_rate,
+        )
+        with np.errstate(all="ignore"):
+            if spec.param_groups:
+                plan = decode_plan(self._plan, spec)
+                scalars = groups.update_block(layout, block, update, plan, total.absent, frame.norm)
+            else:
+                scalars = spec.optimizer.update(update)
+        return BlockState(frame.version, update.out, before.slots, scalars)
+
+    def _accept(self, block: int, state: BlockState) -> bool:
+        if state.digest() != self._unverified[block]:
+            return False
+        del self._unverified[block]
+        self._copy.blocks[block] = state
+        if self._target is not None:
+            codec = Codec.FP32 if self._layout.holds_buffers(block) else self._codec
+            put_block(block, encode(codec, state.weights), self._layout, self._target, codec)
+        return True
+
+    async def restore(self, blocks: Collection[int]) -> list[int]:
+        """Pull these acknowledged blocks with their optimizer state. Returns those that the other ranks of an elastic
+        model have updated again meanwhile."""
+        layout, version, self._pulled = self._layout, self._step + 1, True
+        trained = [block for block in blocks if not layout.holds_buffers(block)]
+        weights, slots = HeldBlocks(), [HeldBlocks() for _ in layout.spec.optimizer.slots]
+        pull = self._copy.puller.pull
+        try:
+            found = await pull(Want(version, current=True), weights, blocks)
+            for part, slot in enumerate(slots, 1):
+                await pull(Want(version, part=part, current=True), slot, trained)
+        except Gone:
+            return list(blocks)
+        left = []
+        for block in blocks:
+            own = () if layout.holds_buffers(block) else tuple(floats(one.blocks.pop(block)).copy() for one in slots)
+            if not self._accept(block, BlockState(version, floats(weights.blocks[block]), own, found[block].scalars)):
+                left.append(block)
+        return left
+
+    def finish(self) -> None:
+        """The step is done."""
+        self._copy.pulled_steps = self._copy.pulled_steps + 1 if self._pulled else 0
+        if self._copy.pulled_steps == PULLED_STEPS_MAX:
+            log.warning(
+                "model %r: the local update did not match the servers' in %d consecutive steps, so this worker "
+                "downloads the optimizer state in each; results are correct, but local_update=False would be faster. "
+                "Check whether a library makes this process flush subnormal numbers to zero",
+                self._layout.spec.name,
+                PULLED_STEPS_MAX,
+            )
