@@ -1,6 +1,6 @@
-"""Measures step time on rate-limited links, compared with gloo's all-reduce and with plain TCP.
+"""Measures step time on rate-limited links, compared with DDP, gloo's all-reduce and plain TCP.
 
-Needs root on Linux, iproute2, nftables and PyTorch, and takes about ten minutes. Exits with 2 if something is missing,
+Needs root on Linux, iproute2, nftables and PyTorch, and takes about 25 minutes. Exits with 2 if something is missing,
 and with 1 if a worker received wrong weights.
 """
 
@@ -15,12 +15,12 @@ from typing import Any
 
 from benchmarks.common.machine import machine, versions
 from benchmarks.common.results import save
-from benchmarks.network import disturbances, steps
+from benchmarks.network import disturbances, steps, training
 from benchmarks.peers.environment import Unavailable, version
 from paramserver.lab.errors import LabError
 from paramserver.lab.hosts import unavailable
 
-PARTS = {**steps.PARTS, "disturbances": disturbances.measure}
+PARTS = {**training.PARTS, **steps.PARTS, "disturbances": disturbances.measure}
 
 
 def main(arguments: list[str]) -> int:

@@ -1,4 +1,5 @@
 """One host's process in the network benchmark. It responds to each command on standard input with a JSON line.
+A command may be followed by a JSON list of arguments.
 
     python -m benchmarks.network.node SYSTEM SETTINGS_AS_JSON
 
@@ -13,12 +14,13 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 SO_MAX_PACING_RATE = 47
 TIMEOUT_S = 300
 
-Commands = dict[str, Callable[[], Any]]
+Commands = dict[str, Callable[..., Any]]
 
 
 def ours(rank: int, ranks: int, model_bytes: int, servers: list[str], name: str, block_bytes: int | None) -> Commands:
@@ -26,7 +28,6 @@ def ours(rank: int, ranks: int, model_bytes: int, servers: list[str], name: str,
     import numpy as np
 
     import paramserver
-    from paramserver.admin import status
 
     initial = {"w": np.zeros(model_bytes // 4, np.float32)}
     client = paramserver.connect(",".join(servers), timeout=TIMEOUT_S)
@@ -45,11 +46,22 @@ def ours(rank: int, ranks: int, model_bytes: int, servers: list[str], name: str,
         """The gradients are small integers, so rounding plays no part."""
         return bool(np.array_equal(latest["weights"]["w"], -model.step * (pattern + np.float32((ranks - 1) / 2))))
 
-    def groups() -> list[tuple[int, int, int]]:
-        nodes = status.reached(status.ask_all(servers, timeout_s=20))
-        return sorted((one.group, node.node, one.term) for node in nodes for one in node.groups if one.leads)
+    return {"step": step, "leaders": partial(leaders, servers), "exact": exact}
 
-    return {"step": step, "leaders": groups, "exact": exact}
+
+def leaders(servers: list[str]) -> list[tuple[int, int, int]]:
+    """The group, node and term of each leader."""
+    from paramserver.admin import status
+
+    nodes = status.reached(status.ask_all(servers, timeout_s=20))
+    return sorted((one.group, node.node, one.term) for node in nodes for one in node.groups if one.leads)
+
+
+def trainer(**settings: Any) -> Commands:
+    """A worker that takes whole training steps."""
+    from benchmarks.network import trainer
+
+    return trainer.commands(**settings) | {"leaders": partial(leaders, settings["servers"])}
 
 
 def gloo(rank: int, ranks: int, model_bytes: int, store: str) -> Commands:
@@ -107,10 +119,12 @@ def download(port: int, source: str | None) -> Commands:
 
 def main() -> None:
     systems: dict[str, Callable[..., Commands]] = {"ours": ours, "gloo": gloo, "tcp": tcp, "download": download}
+    systems["trainer"] = trainer
     commands = systems[sys.argv[1]](**json.loads(sys.argv[2]))
     print("null", flush=True)
     for line in sys.stdin:
-        print(json.dumps(commands[line.strip()]()), flush=True)
+        name, _, arguments = line.strip().partition(" ")
+        print(json.dumps(commands[name](*json.loads(arguments or "[]"))), flush=True)
 
 
 if __name__ == "__main__":

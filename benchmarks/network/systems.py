@@ -46,6 +46,8 @@ class Setting:
     model_mb: int
     mbit: float
     block_bytes: int | None = None
+    colocated: bool = False
+    """Whether each server shares a worker's host and link."""
 
     @property
     def flags(self) -> tuple[str, ...]:
@@ -63,7 +65,8 @@ class Setting:
 
     @property
     def server_hosts(self) -> range:
-        return range(self.workers, self.workers + self.servers)
+        first = 0 if self.colocated else self.workers
+        return range(first, first + self.servers)
 
 
 class System:
@@ -156,8 +159,11 @@ class Ours(System):
             assert server.stdout is not None
             if not any(line.startswith("ready ") for line in server.stdout):
                 raise Died(f"server {node} did not start", (self.directory / f"server-{node}.log").read_text())
-        self.nodes = self.open(range(setting.workers), setting.block_bytes)
+        self._open_first()
         self.await_balance()
+
+    def _open_first(self) -> None:
+        self.nodes = self.open(range(self._setting.workers), self._setting.block_bytes)
 
     def open(
         self, hosts: Sequence[int], block_bytes: int | None, environment: Mapping[str, str] | None = None

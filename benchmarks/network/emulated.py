@@ -1,0 +1,44 @@
+"""A PyTorch model on an emulated accelerator: each layer sleeps instead of computing, and yields a real gradient.
+
+A host also waits while its GPU works. Sleeping leaves the CPU to the workers and servers that share the machine.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import torch
+
+LAYERS = 24
+
+
+class _Compute(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, value: torch.Tensor, weight: torch.Tensor, seconds: float) -> torch.Tensor:
+        context.seconds = seconds
+        context.save_for_backward(weight)
+        time.sleep(seconds)
+        return value + weight[0]
+
+    @staticmethod
+    def backward(context: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, None]:
+        time.sleep(2 * context.seconds)
+        (weight,), (gradient,) = context.saved_tensors, gradients
+        return gradient, weight.add(gradient), None
+
+
+class _Layer(torch.nn.Module):
+    def __init__(self, elements: int, seconds: float) -> None:
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.linspace(-1, 1, elements))
+        self._seconds = seconds
+
+    def forward(self, value: torch.Tensor) -> Any:
+        return _Compute.apply(value, self.weight, self._seconds)
+
+
+def emulated_net(model_bytes: int, compute_s: float) -> torch.nn.Module:
+    """Equal float32 layers that take a tensor of one element. The forward pass takes a third of `compute_s`, and the
+    backward pass the rest. A layer's gradient is its weight plus the gradient of the output."""
+    return torch.nn.Sequential(*(_Layer(model_bytes // 4 // LAYERS, compute_s / 3 / LAYERS) for _ in range(LAYERS)))
