@@ -201,6 +201,7 @@ class Client:
         max_grad_norm: float | None = None,
         tables: Mapping[str, TableSpec] | None = None,
         initial_rows: InitialRows | None = None,
+        local_update: bool = False,
     ) -> Model:
         """Open or create a model with tensors of the given shapes, and claim a rank.
 
@@ -232,6 +233,7 @@ class Client:
             timeout,
             max_grad_norm,
             initial_rows,
+            local_update,
         )
         return Model(await settled(opening))
 

@@ -58,6 +58,7 @@ from paramserver.worker.param_groups import ParamGroups, checked_norm, plan_of
 from paramserver.worker.pull.replicas import PullPolicy, Replicas, checked_policy
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.initial_values import Initial, Initializer
+from paramserver.worker.push.local_update import check_local_update
 from paramserver.worker.spec import Mode, Shapes, Spec, check_name, check_trained, codec_of, gradient_codec_of
 from paramserver.worker.tables.loading import InitialRows, check_initial_rows
 from paramserver.worker.transport.channels import GrpcNetwork
@@ -323,6 +324,7 @@ class Client(ClientLocks, ModelAdmin):
         max_grad_norm: float | None = None,
         tables: Mapping[str, TableSpec] | None = None,
         initial_rows: InitialRows | None = None,
+        local_update: bool = False,
     ) -> Model:
         """Open a model and claim a rank. The model is created if it does not exist.
 
@@ -351,6 +353,9 @@ class Client(ClientLocks, ModelAdmin):
             initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
                 `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors
                 file. They are used together with `initial`. All other keys start from the table's random values.
+            local_update: Receive each block's sum as soon as it is complete, and repeat the servers' update on this
+                worker instead of downloading the weights. The results are bit-identical, and the worker keeps a copy of
+                the optimizer state. It needs synchronous training.
 
         Returns:
             A handle, once the model has its initial weights and the rank is claimed.
@@ -390,6 +395,7 @@ class Client(ClientLocks, ModelAdmin):
                 timeout,
                 max_grad_norm,
                 initial_rows,
+                local_update,
             )
         )
 
@@ -407,6 +413,7 @@ class Client(ClientLocks, ModelAdmin):
         timeout: float | None,
         max_grad_norm: float | None = None,
         initial_rows: InitialRows | None = None,
+        local_update: bool = False,
     ) -> Future[Model]:
         self._calls.check()
         plan = Plan(max_grad_norm=checked_norm(max_grad_norm))
@@ -415,6 +422,8 @@ class Client(ClientLocks, ModelAdmin):
         spec = spec_asked_for(name, tensors, given, initial)
         if spec is not None and spec.named(name).mode.asynchronous:
             plan_of(spec.named(name), plan, None)  # before a model is created
+        if spec is not None:
+            check_local_update(spec.named(name), local_update)
         if spec is not None and not spec.tensors and initial is None:
             initial = {}
         initial_rows = with_files_opened(initial_rows, () if spec is None else spec.tables)
@@ -443,6 +452,7 @@ class Client(ClientLocks, ModelAdmin):
             else:
                 described = await self._catalogue.describe(name)
                 check_trained(described.spec)
+                check_local_update(described.spec, local_update)
                 if rank is not None:
                     check_rank(rank, described.spec)
                 described = await initializer.run(described, None)
@@ -467,6 +477,7 @@ class Client(ClientLocks, ModelAdmin):
                     codec=push,
                     weights_codec=back,
                     replicas=self._replicas,
+                    local_update=local_update,
                 )
                 if self._file is not None and model.rank is not None:
                     await asyncio.to_thread(self._file.note, name, model.rank)

@@ -42,6 +42,7 @@ from paramserver.worker.pull.parts import Part
 from paramserver.worker.push.block_progress import BlockProgress
 from paramserver.worker.push.control import NO_CHECKSUM, Selection, StepControl
 from paramserver.worker.push.gradients import GradientPreparer, PreparedGradient
+from paramserver.worker.push.local_update import Array, ReturnedSum, mean_gradients
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.tables.gradient import NO_ROWS, Payloads, Rows, checked_rates
 from paramserver.worker.tensors import Pushed, StagedWeights, Tensors
@@ -321,6 +322,19 @@ class Steps:
             self.pending = future = self._future(self._weights(budget, begin), budget)
             return future
 
+    def mean_gradients(self, opened: Handover, timeout: float | None) -> Iterator[tuple[str, Array]]:
+        """Send the rest of a held step, to which no tensor may be put afterwards, and wait for the returned sums.
+        Yields what `local_update.mean_gradients` yields."""
+        handle, what = self._handle, f"the gradients of step {opened.step} of {self._handle.name!r}"
+        with opened._lock:
+            opened._close_missing()
+
+        async def work() -> dict[int, ReturnedSum]:
+            opened._hand_over_trained()
+            return await handle.engine.returned_sums()
+
+        return mean_gradients(self.layout, self.result(handle.calls.start(work(), timeout, what, handle.engine.why)))
+
     def withdraw(self, timeout: float | None) -> None:
         """Take back a step that was begun with a hold and is not finished."""
         what = f"withdrawing step {self._handle.engine.step} of {self._handle.name!r}"
@@ -587,11 +601,14 @@ class Handover:
             if timeout is not None:
                 check_timeout(timeout, f"step {self.step}")
             self._buffer_values = self._preparer.buffers(buffers)
-            self._empty.update(self._pieces.empty)
-            for name in self._missing:
-                self._clear(self._places[name])
+            self._close_missing()
             self._finished = True
             return self._steps._finish(self, timeout)
+
+    def _close_missing(self) -> None:
+        self._empty.update(self._pieces.empty)
+        for name in self._missing:
+            self._clear(self._places[name])
 
     def _clear(self, place: slice) -> None:
         """Zero a missing tensor in the blocks that it shares with others. Its remaining blocks are not sent."""
@@ -621,6 +638,10 @@ class Handover:
 
     def _positions(self, names: Collection[str]) -> set[int]:
         return {at for at, name in enumerate(self._places) if name in names} if names else set()
+
+    def _hand_over_trained(self) -> None:
+        self._control.leave_out(self._positions(self._preparer.frozen) | self._positions(self._missing))
+        self._engine.hand_over([block for block in self._pieces.open if block < self._engine.layout.trained_blocks])
 
     def _end(self, rows: Sequence[Payloads] = ()) -> None:
         given, values = self._buffer_values

@@ -57,6 +57,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         max_grad_norm: float | None = None,
         process_group: ProcessGroup | None = None,
         store_frozen: bool = True,
+        local_update: bool = False,
         **options: Any,
     ) -> None:
         """Open or create the model, take a rank, and set the module to the model's weights: at first those of rank 0.
@@ -85,6 +86,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
             store_frozen: whether a new model stores the parameters that are frozen now. They are then transferred once,
                 and again only when they change. With False they stay on the workers, which must all have the same
                 values and never change them, and checkpoints and subscribers get only the other tensors.
+            local_update: receive the mean gradient during `backward()`, and repeat the servers' update on this worker
+                instead of downloading the weights afterwards. It is faster where the network is the limit, gives
+                bit-identical weights, and keeps the optimizer state in this worker's host memory. As under DDP,
+                `backward()` waits for the other ranks, and `.grad` then holds the mean, unless `overlap` is False.
             **options: those of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
                 block_bytes, initial_rows, reject_norm, and clip_norm, which clips each rank's own gradient.
 
@@ -98,6 +103,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         options |= {"name": name, "servers": servers, "rank": rank, "ranks": ranks, "overlap": overlap}
         options |= {"unused": unused, "timeout": timeout, "max_grad_norm": max_grad_norm, "store_frozen": store_frozen}
+        options["local_update"] = local_update
         participant: Participant
         # The released versions treat each process as a rank if a subclass is given a DDP module.
         if process_group is not None or (type(self) is DistributedOptimizer and is_distributed(named_parameters)):

@@ -125,7 +125,7 @@ class Trainer(transformers.Trainer):
                 started a process group.
             name: the model's name on the servers; the same name resumes. None uses the last part of `output_dir`.
             servers: as for `paramserver.connect`, or a `paramserver.Client`. None reads the environment.
-            optimizer_options: passed to `paramserver.torch.DistributedOptimizer`, such as `codec` or `timeout`.
+            optimizer_options: passed to `paramserver.torch.DistributedOptimizer`, such as `local_update` or `codec`.
 
         Raises:
             InvalidArgument: an option is not supported. The error names it.

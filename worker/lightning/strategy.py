@@ -70,7 +70,7 @@ class ParamServerStrategy(ParallelStrategy):
                 small model `NAME.lightning` for collective calls outside the training loop.
             servers: as for `paramserver.connect`, or a `paramserver.Client`. None reads `PARAMSERVER_SERVERS`.
             timeout: how many seconds to wait for the servers or for another worker. The default is 600.
-            **options: passed to `DistributedOptimizer`, such as `codec` or `overlap`.
+            **options: passed to `DistributedOptimizer`, such as `local_update`, `codec` or `overlap`.
 
         Raises:
             InvalidArgument: an option is one that the launcher or the Trainer sets, or the environment is not valid.

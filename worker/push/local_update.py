@@ -5,31 +5,36 @@ return the sums during the backward pass, and the acknowledgments carry digests 
 servers' update, and uses the result only if its digest is theirs (S20 checked-copies). Otherwise it pulls the block
 with its optimizer state. That one rule also covers a restart, a lost sum, and a sum that was computed again.
 
-Everything here runs on the client's event loop.
+`LocalCopy` and `LocalStep` are used on the client's event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from typing import TypeAlias
 
 import numpy as np
+import numpy.typing as npt
 
 from paramserver.wire.checksum import block_digest, crc32c
-from paramserver.wire.codecs import Codec, Values, encode, floats, received
+from paramserver.wire.codecs import Codec, Values, encode, floats, piece, received
 from paramserver.wire.frames import SKIPPED, BlockFrame
 from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.optimizers import groups
 from paramserver.wire.optimizers.interface import Update
 from paramserver.wire.plan import decode_plan
-from paramserver.worker.errors import Gone
+from paramserver.wire.spec import Mode, ModelSpec
+from paramserver.worker.errors import Gone, InvalidArgument
 from paramserver.worker.pull.blocks import ChecksumMismatch, put_block
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import Puller, Want
 
 log = logging.getLogger("paramserver")
+
+Array: TypeAlias = npt.NDArray[np.float32]
 
 PULLED_STEPS_MAX = 5
 """After this many consecutive steps that needed a pull, the cause is not a restart or a failover."""
@@ -54,6 +59,41 @@ class ReturnedSum:
     values: Values | None
     divisor: int
     absent: int
+    skipped: bool
+
+
+def check_local_update(spec: ModelSpec, local_update: object) -> None:
+    """Raises InvalidArgument."""
+    if not isinstance(local_update, bool):
+        raise InvalidArgument(f"local_update {local_update!r}", "expected True or False")
+    if local_update and spec.mode not in (Mode.FIXED, Mode.ELASTIC):
+        raise InvalidArgument(
+            f"local_update=True needs synchronous training, and model {spec.name!r} has the mode {spec.mode.name}",
+            "leave it out",
+        )
+
+
+def mean_gradients(layout: Layout, sums: Mapping[int, ReturnedSum]) -> Iterator[tuple[str, Array]]:
+    """The name and mean gradient of each tensor for which some rank had one, before clipping. Each array is overwritten
+    by the next. Yields nothing if a sum is missing or the step is skipped."""
+    if any(block not in sums or sums[block].skipped for block in range(layout.trained_blocks)):
+        return
+    trained = [tensor for tensor in layout.spec.tensors if not tensor.buffer]
+    scratch = np.empty(max((tensor.elements for tensor in trained), default=0), FLOAT)
+    for position, tensor in enumerate(trained):
+        place, mean, given = layout.tensor_slice(position), scratch[: tensor.elements], False
+        for block in layout.blocks_of(place):
+            total, bounds = sums[block], layout.block_slice(block)
+            low, high = max(place.start, bounds.start), min(place.stop, bounds.stop)
+            out = mean[low - place.start : high - place.start]
+            if total.values is None or total.absent >> layout.tensors_in(block).index(position) & 1:
+                out.fill(0)
+            else:
+                part = piece(total.values, slice(low - bounds.start, high - bounds.start), out)
+                np.divide(part, np.float32(total.divisor), out=out)
+                given = True
+        if given:
+            yield tensor.name, mean.reshape(tensor.shape)
 
 
 class LocalCopy:
@@ -98,7 +138,7 @@ class LocalStep:
             if crc32c(frame.payload) != frame.crc:
                 raise ChecksumMismatch(f"the sum of block {frame.block} arrived corrupted", "it is requested again")
             values = received(frame.codec, frame.payload, self._layout.block_elements(frame.block))
-        self._sums[frame.block] = ReturnedSum(values, frame.divisor, frame.absent)
+        self._sums[frame.block] = ReturnedSum(values, frame.divisor, frame.absent, frame.norm == SKIPPED)
         self._arrived(frame.block)
 
     def _arrived(self, block: int) -> None:

@@ -127,9 +127,15 @@ class Gradients:
                 self.open = self._begin_early()
                 self._streams = self.open is not None
             if self.open is not None and early:
-                self._fill(self.open.buffer, [name])
-                self.open.put(name)
-            self._seen[name] = _Seen(gradient, gradient._version, fingerprint(gradient))
+                self._put(self.open, name)
+            self._remember(name, gradient)
+
+    def _put(self, opened: Handover, name: str) -> None:
+        self._fill(opened.buffer, [name])
+        opened.put(name)
+
+    def _remember(self, name: str, gradient: torch.Tensor) -> None:
+        self._seen[name] = _Seen(gradient, gradient._version, fingerprint(gradient))
 
     def _begin_early(self) -> Handover | None:
         steps = self._steps
@@ -157,12 +163,16 @@ class Gradients:
                     parameter.grad.mul_(inverse.to(parameter.grad.device))
         rows = self._tables.rows(self._settings.unused)
         if (opened := self.open) is not None:
-            late = [name for name in opened.missing if name in names]  # accumulated under no_sync(), or set by hand
+            late = self._late(opened, names)
             self._fill(opened.buffer, late)
             for name in late:
                 opened.put(name)
             return opened.finish(partial=True, timeout=timeout, buffers=buffers, rows=rows or None)
         return self._push(names, rows, buffers, timeout, skip=overflow or self.replaying)
+
+    def _late(self, opened: Handover, names: set[str]) -> list[str]:
+        """The gradients that were accumulated under `no_sync()` or set by hand."""
+        return [name for name in opened.missing if name in names]
 
     def _push(
         self, names: set[str], rows: Mapping[str, Any], buffers: Mapping[str, Any], timeout: float | None, *, skip: bool

@@ -54,6 +54,9 @@ class MultiProcess(Participant):
     ) -> None:
         """`owner` is the optimizer that the script calls. `DistributedOptimizer` documents the other arguments."""
         super().__init__()
+        if options.get("local_update"):
+            cause = "local_update=True is not supported with DDP, FSDP2 or a process group"
+            raise InvalidArgument(cause, "leave it out; a group sends its gradient only after the backward pass")
         module = named_parameters if isinstance(named_parameters, torch.nn.Module) else _from_pairs(named_parameters)
         tensors = ModuleTensors(module, "training with DDP, FSDP2 or a process group")
         if isinstance(optimizer, OptimizerSpec):

@@ -27,6 +27,7 @@ from paramserver.worker.pytorch import frozen, loading
 from paramserver.worker.pytorch.connection import Connection
 from paramserver.worker.pytorch.gradients import Gradients, Scaling
 from paramserver.worker.pytorch.hyperparameters import to_torch
+from paramserver.worker.pytorch.mean_gradients import MeanGradients
 from paramserver.worker.pytorch.participant import Participant
 from paramserver.worker.pytorch.process_group import wrappers_around
 from paramserver.worker.pytorch.settings import Settings
@@ -93,9 +94,11 @@ class SingleProcess(Participant):
             self.transfer = Transfer(self.model, self._weights, options, timeout)
             self._opened_at = self.model.step
             watch = overlap and not self._asynchronous and (steps.preparer.piecewise or settings.grouped)
-            self.gradients = Gradients(
-                steps, self._weights.parameters, self._tables, settings, self.transfer.out, watch=watch
-            )
+            parts = steps, self._weights.parameters, self._tables, settings, self.transfer.out
+            if watch and options.get("local_update"):
+                self.gradients = MeanGradients(*parts, watch=True, prepare=self._prepare_to_send, timeout=timeout)
+            else:
+                self.gradients = Gradients(*parts, watch=watch)
             undo.enter_context(self._tables.attach(self._read_rows, self.gradients.note))
             self._closing = undo.pop_all()
         steps.between_steps = self.begin_step
@@ -164,10 +167,7 @@ class SingleProcess(Participant):
         gradients, overflow = self.gradients, scaling is not None and scaling.overflow
         if gradients.scale_lost:
             raise FailedPrecondition("the GradScaler's last step failed", "call zero_grad() and compute the step again")
-        if not self.started and wrappers_around(self._weights.parameters.values()):
-            if self._tables.specs:
-                raise InvalidArgument("DistributedDataParallel does not support embedding tables", "remove the wrapper")
-            gradients.stop_watching()  # each DDP process is a rank, and DDP replaces the gradients with their mean
+        self._check_wrappers()
         if overflow and not self.settings.grouped:
             gradients.discard()
             gradients.may_stream = False
@@ -181,6 +181,18 @@ class SingleProcess(Participant):
         if self.tracker is not None:
             self.tracker.before_step()
         return gradients.send(scaling, buffers, timeout)
+
+    def _check_wrappers(self) -> None:
+        if not self.started and wrappers_around(self._weights.parameters.values()):
+            if self._tables.specs:
+                raise InvalidArgument("DistributedDataParallel does not support embedding tables", "remove the wrapper")
+            self.gradients.stop_watching()  # each DDP process is a rank, and DDP replaces the gradients with their mean
+
+    def _prepare_to_send(self) -> None:
+        """What `_submit` settles in the first step, for a first step that is sent during its backward pass."""
+        if not self.started:
+            self._check_wrappers()
+            self._check_weights(may_restore=False)
 
     def _warn_if_identical(self) -> None:
         model = self.model

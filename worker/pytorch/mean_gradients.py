@@ -1,0 +1,172 @@
+"""With `local_update=True`, `backward()` waits for the returned sums and leaves the mean of all ranks in `.grad`.
+
+Every step is sent during its backward pass, also the first. This rank's own gradients stay in the step's buffer. They
+are copied back before another backward pass adds to them or the step is sent again, so such a step is bit-identical to
+one without overlap.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from paramserver.worker.errors import FailedPrecondition, NonFinite
+from paramserver.worker.futures import Future
+from paramserver.worker.model_steps import Handover
+from paramserver.worker.pytorch.fingerprint import fingerprint, same
+from paramserver.worker.pytorch.gradients import Gradients, Scaling
+from paramserver.worker.tensors import Tensors
+
+log = logging.getLogger("paramserver")
+
+IRREGULAR = (
+    "a step had several backward passes outside no_sync(), a non-finite or discarded gradient, or hyperparameters that "
+    "changed after backward()"
+)
+
+
+class MeanGradients(Gradients):
+    def __init__(self, *given: Any, prepare: Callable[[], None], timeout: float | None, **options: Any) -> None:
+        """`prepare` is called before a step is sent. `Gradients` documents the other arguments."""
+        self._before_hooks: dict[str, Any] = {}
+        super().__init__(*given, **options)
+        self._prepare, self._timeout = prepare, timeout
+        self._streams = self.may_stream
+        self._queued: set[int] = set()
+        """The backward passes whose end is awaited."""
+        self._sealed = self._warned = False
+        self._averaged: list[str] = []
+        """The parameters whose `.grad` holds the mean."""
+        self._cause = ""
+        """Why this step's `.grad` does not hold the mean, if it is not `IRREGULAR`."""
+
+    def _register(self) -> None:
+        super()._register()
+        for name in self._hooks.keys() - self._before_hooks.keys():
+            self._before_hooks[name] = self._weights[name].register_hook(self._before_accumulation)
+
+    def close(self) -> None:
+        super().close()
+        while self._before_hooks:
+            self._before_hooks.popitem()[1].remove()
+
+    # --- during the backward pass
+
+    def _before_accumulation(self, _: torch.Tensor) -> None:
+        if self._sealed:
+            with self._lock:
+                self._restore()
+
+    def _begin_early(self) -> Handover | None:
+        if self.replaying:
+            self._cause = "it is repeated after a restart, and the servers have already applied it"
+        elif self.tracker is not None and any(scaler.is_enabled() for scaler in self.tracker.scalers()):
+            self._cause = "a GradScaler changes the gradients after backward()"
+        elif not self._steps.can_hold:
+            self._cause = "clip_norm, reject_norm and non_finite=SKIP need the complete gradient first"
+        else:
+            self._prepare()
+            return super()._begin_early() if self._watch else None
+        return None
+
+    def _put(self, opened: Handover, name: str) -> None:
+        try:
+            super()._put(opened, name)
+        except NonFinite:
+            self.irregular = True  # step() rejects the gradient, or skips the step for a GradScaler
+        self._await_end()
+
+    def _await_end(self) -> None:
+        backward = torch._C._current_graph_task_id()
+        if backward != -1 and backward not in self._queued:
+            self._queued.add(backward)
+            torch.autograd.Variable._execution_engine.queue_callback(self._ended)
+
+    def _ended(self) -> None:
+        outer = torch._C._current_autograd_node()
+        if outer is None:
+            with self._lock:
+                self._average()
+            return
+
+        # Reentrant activation checkpointing runs a backward pass inside a node of the script's pass.
+        def resumed(_: Any) -> None:
+            hook.remove()
+            self._await_end()
+
+        following = next((node for node, _ in outer.next_functions if node is not None), None)
+        if following is not None:
+            hook = following.register_prehook(resumed)
+
+    @torch.no_grad()
+    def _average(self) -> None:
+        opened = self.open
+        if opened is None or self.irregular or self._sealed:
+            return
+        zeros = self._settings.unused == "zeros"
+        try:
+            for name in opened.missing:  # accumulated under no_sync(), or unused
+                if zeros or self._weights[name].grad is not None:
+                    super()._put(opened, name)
+        except NonFinite:
+            self.irregular = True
+            return
+        self._sealed = True
+        self._cause = "it was skipped, or the servers had applied a part of it before a restart"
+        for name, mean in self._steps.mean_gradients(opened, self._timeout):
+            parameter = self._weights[name]
+            if parameter.grad is None:
+                parameter.grad = torch.empty_like(parameter)
+            parameter.grad.copy_(torch.from_numpy(mean))
+            self._remember(name, parameter.grad)
+            self._averaged.append(name)
+
+    @torch.no_grad()
+    def _restore(self) -> None:
+        """The step no longer is what was sent. Put back this rank's gradients, except those that the script changed."""
+        opened, averaged, self._averaged = self.open, self._averaged, []
+        self._sealed, self.irregular, self._cause = False, True, ""
+        missing = set(() if opened is None else opened.missing)
+        for name in averaged:
+            gradient, seen = self._weights[name].grad, self._seen.get(name)
+            if seen is None or gradient is not seen.gradient or not same(seen.fingerprint, fingerprint(gradient)):
+                continue
+            if name in missing:
+                self._weights[name].grad = None
+                del self._seen[name]
+            else:
+                self._remember(name, gradient.copy_(self._views[name]))
+
+    # --- in step()
+
+    def send(self, scaling: Scaling | None, buffers: Mapping[str, Any], timeout: float | None) -> Future[Tensors]:
+        if self._averaged and scaling is not None and scaling.scale is None:
+            raise FailedPrecondition(
+                "a GradScaler has unscaled the mean that local_update=True put into .grad; nothing was applied",
+                "call optimizer.track(scaler=scaler) before the loop",
+            )
+        if self._sealed and self.open is not None:
+            late = (name for name in self.open.missing if self._weights[name].grad is not None)
+            self.irregular |= not set(late) <= set(self._averaged)  # set by hand after the backward pass
+        future = super().send(scaling, buffers, timeout)
+        if not self._averaged and self._seen and not self._warned:
+            self._warned = not self.replaying
+            message = "local_update=True: in step %d, .grad holds this rank's gradient instead of the mean, because %s"
+            log.warning(message, self._steps.step, self._cause or f"{IRREGULAR}; later steps do not overlap either")
+        return future
+
+    def _late(self, opened: Handover, names: set[str]) -> list[str]:
+        return [] if self._sealed else super()._late(opened, names)
+
+    def withdraw(self, timeout: float | None) -> None:
+        if self._sealed:
+            self._restore()
+        super().withdraw(timeout)
+
+    def done(self) -> None:
+        super().done()
+        self._sealed, self._averaged, self._cause = False, [], ""
+        self._queued.clear()
