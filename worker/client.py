@@ -64,6 +64,7 @@ from paramserver.worker.tables.loading import InitialRows, check_initial_rows
 from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, TIMEOUT_S, Budget, check_timeout
+from paramserver.worker.transport.this_host import on_this_host
 
 T = TypeVar("T")
 
@@ -240,8 +241,13 @@ class Client(ClientLocks, ModelAdmin):
             zones=lambda: self._cluster.zones,
             first=int.from_bytes(session.client[:4]),
         )
+        # A name may take long to resolve, and the result only makes pulls faster, so nothing waits for it.
+        threading.Thread(target=self._find_local_servers, name="paramserver-hosts", daemon=True).start()
         self._catalogue = Catalogue(self._network, self._cluster, self._routes, session, self.name)
         self._creator = ModelCreator(self._catalogue, self._servers)
+
+    def _find_local_servers(self) -> None:
+        self._replicas.on_this_host = on_this_host(self.nodes.values())
 
     # --- what it knows of the cluster
 

@@ -8,7 +8,7 @@ else. Must not know: blocks, gRPC. Used on the client's event loop only.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -30,7 +30,8 @@ class PullPolicy(StrEnum):
     """How to choose among the replicas that did not fail lately."""
 
     LEAST_OUTSTANDING = "least_outstanding"
-    """The one with the fewest bytes still to send to this client, so that fast ones get more."""
+    """One on this machine, or any if there is none; among these the one with the fewest bytes still to send to this
+    client, so that fast ones get more."""
     ROUND_ROBIN = "round_robin"
     """The one that was asked longest ago."""
     NEAREST = "nearest"
@@ -64,6 +65,8 @@ class Replicas:
         first: int = 0,
     ) -> None:
         self.policy = policy
+        self.on_this_host: frozenset[str] = frozenset()
+        """The servers that share this client's machine."""
         self._zone = zone
         self._zones = zones
         self._now_s = now_s
@@ -94,7 +97,14 @@ class Replicas:
             case PullPolicy.NEAREST:
                 zones = self._zones()
                 well = [one for one in well if zones.get(one) == self._zone] or well
+        well = [one for one in well if one in self.on_this_host] or well
         return min(well, key=lambda one: (self._of(one).outstanding, self._of(one).turn, order[one]))
+
+    def has_local_follower(self, candidates: Iterable[str], leader: str) -> bool:
+        """Whether a pull would ask a healthy replica on this machine, while the leader is on another."""
+        if leader in self.on_this_host or self.policy in (PullPolicy.ROUND_ROBIN, PullPolicy.LEADER):
+            return False
+        return any(one in self.on_this_host and self._of(one).rests_until_s <= self._now_s() for one in candidates)
 
     # --- what became of requests
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, TypeVar
@@ -24,7 +24,7 @@ from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import GradientCodec, Mode
 from paramserver.wire.tables.keys import Hashes
-from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.cluster.catalogue import Catalogue, Description, Shard
 from paramserver.worker.cluster.discovery import Cluster, Watchers
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
 from paramserver.worker.cluster.rank_values import RankValues
@@ -92,6 +92,9 @@ class Engine:
     with an acknowledgement or by a pull: a step that is computed again must start from the same bits.
     `local_update`: receive the sums, and compute the weights here (`local_update.py`)."""
 
+    nearby_bytes_min = 2 << 20
+    """A follower learns of a commit some milliseconds after the leader, which a smaller shard does not make up for."""
+
     def __init__(
         self,
         *,
@@ -111,6 +114,7 @@ class Engine:
         self._routes = routes
         self._watchers = watchers
         self._catalogue = catalogue
+        self._replicas = replicas
         self.model = model
         self.codec = codec
         self.weights_codec = self.step_codec = weights_codec
@@ -252,6 +256,7 @@ class Engine:
                 ready=ready,
                 control=control,
                 local=local,
+                nearby=local is None and self._reads_nearby(shard),
             )
             for number, shard in enumerate(self.model.shards)
         }
@@ -267,6 +272,16 @@ class Engine:
             if ready is not None:
                 self._pushers[group].resume()  # it is sent before anybody waits for it
         return flight
+
+    def _reads_nearby(self, shard: Shard) -> bool:
+        """Whether to read the shard's new weights from a follower on this machine. Replication has brought it the sums
+        anyway, so the weights then cross no link."""
+        replicas, route = self._replicas, self._routes.get(shard.group)
+        if replicas is None or route is None or self.model.spec.mode not in (Mode.FIXED, Mode.ELASTIC):
+            return False
+        reachable = filter(self._network.reachable, self._cluster.addresses(shard.group))
+        large = shard.count * self.model.spec.block_bytes >= self.nearby_bytes_min
+        return large and replicas.has_local_follower(reachable, route.address)
 
     def _group_step(self, number: int, **step: Any) -> GroupStep:
         """The share of a step that goes to the shard at position `number`."""
@@ -386,6 +401,21 @@ class Engine:
         flight = self._flight
         if flight is None:
             return
+        part = flight.parts[group]
+        if part.nearby and part.without_weights and flight.tensors is not None:
+            self._spawn(self._fetch_nearby(flight, group, flight.tensors))
+        else:
+            self._group_done(flight, group)
+
+    async def _fetch_nearby(self, flight: StepInFlight, group: int, tensors: Target) -> None:
+        part = flight.parts[group]
+        # After an error, `_fetch` tries again and reports it.
+        with contextlib.suppress(ParameterServerError):
+            await self._puller.pull(Want(version=flight.version), tensors.flat, part.without_weights)
+            part.pulled()
+        self._group_done(flight, group)
+
+    def _group_done(self, flight: StepInFlight, group: int) -> None:
         flight.pending.discard(group)
         if flight.pending or flight.done.done():
             return
@@ -433,7 +463,10 @@ class Engine:
     def _begin_fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
         for task in self._finishing:
             task.cancel()  # it was after the weights of a version that was passed meanwhile
-        task = asyncio.create_task(self._fetch(flight, missing))
+        self._spawn(self._fetch(flight, missing))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
         self._finishing[task] = None
         task.add_done_callback(lambda done: self._finishing.pop(done, None))
 

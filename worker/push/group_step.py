@@ -51,6 +51,7 @@ class GroupStep:
         acknowledged: Callable[[int], None] = lambda _: None,
         control: StepControl | None = None,
         local: LocalStep | None = None,
+        nearby: bool = False,
     ) -> None:
         """gradient: (elements,) of the whole model, as `wire.layout` lays it out, as float32 or encoded in `codec`;
             None for kinds without payload.
@@ -63,10 +64,13 @@ class GroupStep:
             that the optimizer keeps for each block (blocks, numbers).
         acknowledged: called with each block that is acknowledged.
         control: what is sent with the gradient, shared by all groups.
-        local: computes the new weights from returned sums, so that none are requested."""
+        local: computes the new weights from returned sums, so that none are requested.
+        nearby: the engine pulls the weights from a follower on this machine, so none are requested."""
         if isinstance(gradient, Encoded) and gradient.codec is not codec:
             raise ValueError(f"a gradient in {gradient.codec.name}, where {codec.name} is sent")
         self._local = local
+        self.nearby = nearby
+        self._wants_weights = weights is not None and local is None and not nearby
         self._part = part
         self._scalars = scalars
         self._acknowledged = acknowledged
@@ -130,7 +134,7 @@ class GroupStep:
             PushFrame,
             block=block,
             step=self.step,
-            want_weights=self._weights is not None and self._local is None and block not in control.selection.kept,
+            want_weights=self._wants_weights and block not in control.selection.kept,
             plan=control.plan,
             hold=control.holds,
         )
@@ -234,6 +238,10 @@ class GroupStep:
     @property
     def unacknowledged(self) -> tuple[int, ...]:
         return tuple(sorted(self._unacknowledged))
+
+    def pulled(self) -> None:
+        """The weights of `without_weights` have arrived."""
+        self._missing.clear()
 
     @property
     def without_weights(self) -> tuple[int, ...]:

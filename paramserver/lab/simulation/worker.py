@@ -32,6 +32,7 @@ from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.errors import FailedPrecondition, NotFound
+from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.initial_values import Initializer
 from paramserver.worker.tensors import Tensors
@@ -184,7 +185,9 @@ class SimulatedWorker:
             codec=training.codecs.push[self.rank],
             weights_codec=training.codecs.weights[self.rank],
             local_update=self.local_update,
+            replicas=self._replicas(),
         )
+        engine.nearby_bytes_min = 0
         reading: asyncio.Task[None] | None = None
         try:
             await engine.claim(self.rank)
@@ -199,6 +202,15 @@ class SimulatedWorker:
                 reading.remove_done_callback(self._ended)
                 reading.cancel()
             await engine.close(release=False)
+
+    def _replicas(self) -> Replicas | None:
+        """Some workers share a machine with a server."""
+        source = stream(self._system.cluster.seed, f"host of {self.name}")
+        if source.random() > 0.3:
+            return None
+        replicas = Replicas(now_s=asyncio.get_running_loop().time)
+        replicas.on_this_host = frozenset({address_of(source.choice(list(self._system.cluster.nodes)))})
+        return replicas
 
     def _read(
         self, network: Network, cluster: KnownCluster, course: Course, described: Description
