@@ -195,7 +195,7 @@ class Spec:
             reduction: Whether the ranks' gradients are averaged or summed. ASP and SSP apply each gradient alone.
             non_finite: The policy for gradients that contain NaN or infinity.
             block_bytes: The block size, a multiple of 4,096 up to 2 MiB. The default is that of the existing model. A
-                new model uses 1 MiB, or 2 MiB if it has at least 64 MiB or tables.
+                new model uses 256 KiB to 2 MiB, depending on its size.
             log_codec: The encoding of the summed gradient in the Raft log: `"fp32"`, `"bf16"` or `"fp16"`.
             param_groups: As in PyTorch, such as `[{"params": ["b"], "weight_decay": 0.0}]`. The remaining tensors form
                 a last group with the optimizer's own values. With groups, even an empty list, every push may carry
@@ -309,7 +309,8 @@ class Spec:
 def _with_usual_blocks(model: ModelSpec) -> ModelSpec:
     """The spec with the default block size, halved until a block holds no more tensors than groups allow."""
     try:
-        model = replace(model, block_bytes=BLOCK_BYTES_MAX if model.tables else usual_block_bytes(model.parameters))
+        usual = usual_block_bytes(model.parameters, grouped=bool(model.param_groups))
+        model = replace(model, block_bytes=BLOCK_BYTES_MAX if model.tables else usual)
     except TypeError:
         return model  # a shape is not made of numbers, which validation reports
     while model.param_groups and model.block_bytes > BLOCK_BYTES_MIN and model.block_tensors() > BLOCK_TENSORS_MAX:

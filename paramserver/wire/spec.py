@@ -50,15 +50,20 @@ BLOCK_BYTES_MAX = 2 << 20
 """Beyond 2 MiB messages only get slower, and a message must stay under the default limit of 4 MiB."""
 BLOCK_BYTES_MULTIPLE = 4096
 BLOCKS_TO_SPREAD = 32
-"""A model with so many of the largest blocks is served well by them: what a block costs beside its bytes (messages,
-wake-ups, the log's bookkeeping) is paid half as often, and there are enough to work on several at once and to spread
-them over groups."""
+"""Each block has a fixed cost in CPU time, so blocks are as large as they can be while a model has this many. Fewer
+would leave the links idle while the first blocks are sent, summed and replicated."""
+SPREAD_BLOCK_BYTES_MIN = 256 << 10
+SMALL_MODEL_BYTES = 8 << 20
+"""The step of a smaller model is limited by the fixed costs, so it keeps BLOCK_BYTES_DEFAULT."""
 
 
-def usual_block_bytes(parameters: int) -> int:
-    """Size of a model's blocks where its creator does not say."""
-    large = parameters * 4 >= BLOCKS_TO_SPREAD * BLOCK_BYTES_MAX
-    return BLOCK_BYTES_MAX if large else BLOCK_BYTES_DEFAULT
+def usual_block_bytes(parameters: int, *, grouped: bool = False) -> int:
+    """The default block size. A model with parameter groups gets twice as many blocks, because its gradients usually
+    arrive one layer at a time, and each layer should keep several servers busy."""
+    if 4 * parameters < SMALL_MODEL_BYTES:
+        return BLOCK_BYTES_DEFAULT
+    share = 4 * parameters // (BLOCKS_TO_SPREAD * (2 if grouped else 1))
+    return min(BLOCK_BYTES_MAX, max(SPREAD_BLOCK_BYTES_MIN, 1 << share.bit_length() - 1))
 
 
 class DType(IntEnum):
