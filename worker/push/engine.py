@@ -239,7 +239,7 @@ class Engine:
         control = control or StepControl(self.layout)
         control.changed, control.blocks = self._nudge, self.blocks
         weights = None if tensors is None else tensors.flat
-        local = None if self._copy is None else self._copy.begin(step, control.plan, weights, self.step_codec)
+        local = None if self._copy is None else self._copy.begin(step, control.plan, weights, self.weights_codec)
         parts = {
             shard.group: self._group_step(
                 number,
@@ -276,8 +276,8 @@ class Engine:
     def _reads_nearby(self, shard: Shard) -> bool:
         """Whether to read the shard's new weights from a follower on this machine. Replication has brought it the sums
         anyway, so the weights then cross no link."""
-        replicas, route = self._replicas, self._routes.get(shard.group)
-        if replicas is None or route is None or self.model.spec.mode not in (Mode.FIXED, Mode.ELASTIC):
+        replicas, synchronous = self._replicas, self.model.spec.mode in (Mode.FIXED, Mode.ELASTIC)
+        if replicas is None or not synchronous or (route := self._routes.get(shard.group)) is None:
             return False
         reachable = filter(self._network.reachable, self._cluster.addresses(shard.group))
         large = shard.count * self.model.spec.block_bytes >= self.nearby_bytes_min

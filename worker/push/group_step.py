@@ -24,7 +24,7 @@ from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.worker.errors import ProtocolError, StepPassed
 from paramserver.worker.pull.blocks import copy_block
 from paramserver.worker.pull.destination import HeldBlocks
-from paramserver.worker.push.control import StepControl
+from paramserver.worker.push.control import NO_CHECKSUM, StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.local_update import LocalStep
 
@@ -195,7 +195,10 @@ class GroupStep:
         if frame.block not in self._unacknowledged:
             return False
         # Copy first: an answer with damaged bytes must not acknowledge the block, which is then sent again.
-        if self._local is not None:
+        frozen = self._control.selection.kept.get(frame.block, NO_CHECKSUM) != NO_CHECKSUM
+        if self._local is not None and frozen:
+            self._local.leave_out(frame.block)
+        if self._local is not None and not frozen:
             if not self._local.applied(frame):
                 self._missing.add(frame.block)
         elif self._weights is not None:

@@ -150,6 +150,12 @@ class LocalStep:
         """The sums that have been returned and not yet applied, by block."""
         return dict(self._sums)
 
+    def leave_out(self, block: int) -> None:
+        """Keep no copy of an acknowledged block that holds only frozen tensors."""
+        self._copy.blocks.pop(block, None)
+        self._sums.pop(block, None)
+        self._arrived(block)
+
     def applied(self, frame: BlockFrame) -> bool:
         """Update an acknowledged block. Returns False if the block must be pulled instead."""
         block = frame.block
@@ -194,10 +200,12 @@ class LocalStep:
             put_block(block, encode(codec, state.weights), self._layout, self._target, codec)
         return True
 
-    async def restore(self, blocks: Collection[int]) -> list[int]:
-        """Pull these acknowledged blocks with their optimizer state. Returns those that the other ranks of an elastic
-        model have updated again meanwhile."""
-        layout, version, self._pulled = self._layout, self._step + 1, True
+    async def restore(self, missing: Collection[int]) -> list[int]:
+        """Pull these acknowledged blocks with their optimizer state. Returns those whose weights are still missing:
+        they were left out, or the other ranks of an elastic model have updated them again meanwhile."""
+        layout, version = self._layout, self._step + 1
+        blocks = [block for block in missing if block in self._unverified]
+        self._pulled = bool(blocks)
         trained = [block for block in blocks if not layout.holds_buffers(block)]
         weights, slots = HeldBlocks(), [HeldBlocks() for _ in layout.spec.optimizer.slots]
         pull = self._copy.puller.pull
@@ -206,8 +214,8 @@ class LocalStep:
             for part, slot in enumerate(slots, 1):
                 await pull(Want(version, part=part, current=True), slot, trained)
         except Gone:
-            return list(blocks)
-        left = []
+            return list(missing)
+        left = [block for block in missing if block not in self._unverified]
         for block in blocks:
             own = () if layout.holds_buffers(block) else tuple(floats(one.blocks.pop(block)).copy() for one in slots)
             if not self._accept(block, BlockState(version, floats(weights.blocks[block]), own, found[block].scalars)):
