@@ -1,6 +1,6 @@
 """Training with parameter groups, clipping, held steps, tracked state and gathers, on simulated clusters under faults.
 
-Every run checks S14 to S18 and compares each update with a NumPy reference. Each test also asserts that its seed
+Every run checks S14 to S20 and compares each update with a NumPy reference. Each test also asserts that its seed
 reaches the case that it is named for. If a change to the product moves a seed away from its case, choose another seed
 whose report counts that case.
 """
@@ -28,7 +28,7 @@ def run(seeds: int | range, *cases: str) -> None:
 
 
 def test_ranks_that_disagree_on_the_plan_apply_nothing() -> None:
-    run(6, "plans rejected", "buffers replaced")
+    run(7, "plans rejected", "buffers replaced")
 
 
 def test_a_held_step_is_applied_only_after_it_is_submitted() -> None:
@@ -44,8 +44,20 @@ def test_a_step_has_one_norm_when_its_contributions_change(seed: int, case: str)
     run(seed, case, "blocks clipped")
 
 
+def test_a_leader_killed_between_staging_and_release_loses_nothing() -> None:
+    run(5, "leaders killed between staging and release", "staged sums applied", "blocks clipped")
+
+
+def test_staged_sums_survive_snapshots() -> None:
+    run(5, "snapshots restored with staged sums")
+
+
+def test_a_rank_with_local_updates_follows_a_sum_that_was_computed_again() -> None:
+    run(4, "returned sums computed differently", "blocks updated locally", "blocks pulled with their state")
+
+
 def test_a_restarted_rank_resumes_from_the_record_of_its_step() -> None:
-    run(30, "records restored", "steps replayed", "blocks skipped", "tensors without a gradient")
+    run(4, "records restored", "steps replayed", "blocks skipped", "tensors without a gradient")
 
 
 def test_a_gather_is_the_same_for_a_rank_that_repeats_it() -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from paramserver.consensus.core.interface import Entry, EntryKind
-from paramserver.server.catalogue import commands
+from paramserver.server.catalogue import commands, snapshots
 from paramserver.server.catalogue.commands import BadCommand, CreateModel, Envelope
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.sharding import Rule, loads, place, shard_bytes
@@ -21,6 +22,7 @@ from paramserver.wire.protos import View, spec_to_proto
 from paramserver.wire.spec import ModelSpec, TensorSpec
 
 BLOCK = 4096
+COMPAT = Path(__file__).resolve().parents[2] / "compat"
 
 
 def spec(elements: int, *, block_bytes: int = BLOCK, name: str = "m") -> ModelSpec:
@@ -99,7 +101,7 @@ def test_a_command_keeps_its_rule_and_an_unknown_rule_is_refused() -> None:
     assert commands.decode(create(0)).command == CreateModel(spec(10 * BLOCK // 4), Rule.EVEN)
     assert commands.decode(create(1)).command == CreateModel(spec(10 * BLOCK // 4), Rule.BY_BYTES)
     with pytest.raises(BadCommand):
-        commands.decode(create(2))
+        commands.decode(create(3))
     for rule in Rule:
         command = CreateModel(spec(1), rule)
         assert commands.decode(commands.encode(Envelope(command, 1, 1))).command == command
@@ -152,3 +154,19 @@ def test_a_machine_that_was_restored_places_as_the_one_that_was_not() -> None:
         create_at(one, 3, spec(3000, name="n"))
     assert machine.models[2].shards == other.models[2].shards
     assert {shard.group for shard in machine.models[2].shards} == {2, 3}
+
+
+def test_stripes_deal_the_blocks_in_turn_and_give_the_extra_ones_to_the_emptiest_groups() -> None:
+    what, held = spec(7 * BLOCK // 4 + 1), {1: 5 * BLOCK, 2: 0, 3: BLOCK}
+    shards = place(Rule.STRIPES, what, 1, held)
+    assert [(one.group, list(one.numbers)) for one in shards] == [(2, [0, 3, 6]), (3, [1, 4, 7]), (1, [2, 5])]
+    assert [shard_bytes(Layout(what), one) for one in shards] == [3 * BLOCK, 2 * BLOCK + 4, 2 * BLOCK]
+    small = spec(3 * BLOCK // 4)
+    assert place(Rule.STRIPES, small, 1, held) == place(Rule.BY_BYTES, small, 1, held)
+
+
+def test_a_stored_snapshot_with_a_striped_model() -> None:
+    stored, machine = (COMPAT / "catalogue-7.snapshot").read_bytes(), CatalogueMachine((1, 2, 3))
+    machine.restore(iter([memoryview(stored)]))
+    assert machine.models[1].shards == (Shard(1, 0, 4, 3), Shard(2, 1, 3, 3), Shard(3, 2, 3, 3))
+    assert next(snapshots._records(machine.snapshot())).header.format == 7

@@ -243,7 +243,7 @@ class Node:
 
     def weights(self, block: int) -> Flat:
         shard = self.machine.shards[MODEL]
-        weights = shard.published[block - shard.info.create.first_block].weights
+        weights = shard.published[shard.info.index_of(block)].weights
         assert weights is not None
         return weights
 

@@ -107,7 +107,9 @@ def test_parameters_are_counted() -> None:
 
 def test_large_models_have_large_blocks() -> None:
     mib = 1 << 18
-    assert [usual_block_bytes(n) for n in (1, mib, 64 * mib - 1)] == [BLOCK_BYTES_DEFAULT] * 3
+    assert [usual_block_bytes(n) for n in (1, 8 * mib - 1, 32 * mib, 64 * mib - 1)] == [BLOCK_BYTES_DEFAULT] * 4
+    assert [usual_block_bytes(n * mib) >> 10 for n in (8, 15, 16)] == [256, 256, 512]
+    assert [usual_block_bytes(n * mib, grouped=True) >> 10 for n in (8, 24, 32, 64, 128)] == [256, 256, 512, 1024, 2048]
     assert [usual_block_bytes(n) for n in (64 * mib, PARAMETERS_MAX)] == [BLOCK_BYTES_MAX] * 2
 
 

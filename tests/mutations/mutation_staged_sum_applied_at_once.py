@@ -1,0 +1,19 @@
+"""A replica applies a staged sum like an ordinary update."""
+
+from dataclasses import replace
+
+import pytest
+
+from paramserver.server.shard.machine import ShardMachine
+
+NAME = "staged_sum_applied_at_once"
+HAZARD = "34: a staged sum is applied before its release (S19)"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_recipe.py::test_a_leader_killed_between_staging_and_release_loses_nothing",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        ShardMachine, "_stage", lambda self, staged: self._update(replace(staged.command, staged=False))
+    )

@@ -1,0 +1,20 @@
+"""A leader releases a sum that the log was too busy to take, so the replicas apply one that was staged earlier."""
+
+import pytest
+
+from paramserver.server.shard.staging import ReleasedSums
+
+NAME = "staged_sum_applied_before_it_is_logged"
+HAZARD = "34: a release applies another sum than the one whose norm it carries (S19)"
+CAUGHT_BY = ["tests/unit/shard/test_shard_staging.py::test_a_new_leader_applies_the_sums_that_it_staged_itself"]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    propose = ReleasedSums._propose
+
+    def at_once(self: ReleasedSums) -> None:
+        for round_ in self._due:
+            round_.logged = True
+        propose(self)
+
+    monkeypatch.setattr(ReleasedSums, "_propose", at_once)

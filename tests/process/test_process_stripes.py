@@ -1,0 +1,142 @@
+"""Striped models, staged sums and local updates through the NumPy API, on real servers."""
+
+import sys
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver import errors
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.processes import Child
+from paramserver.worker.model import steps_of
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.transport.this_host import on_this_host
+from tests.process.small import SMALL
+from tests.process.test_process_upgrade import CALM
+
+COMPAT = Path(__file__).resolve().parents[1] / "compat"
+INITIAL = {"w": np.linspace(-1, 1, 9000, dtype=np.float32), "b": np.ones(7, np.float32)}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(options=ServerOptions(flags=(*SMALL.flags, *CALM))) as running:
+        yield running
+
+
+def opened(client, name, **options):
+    given = {"optimizer": paramserver.adamw(0.1), "block_bytes": 4096, "max_grad_norm": 1.0, "rank": 0, **options}
+    return client.model(name, INITIAL, initial=INITIAL, **given)
+
+
+def gradient(step, rank=0):
+    return {name: np.cos(values * (1 + step + 10 * rank)) for name, values in INITIAL.items()}
+
+
+def train(model, until):
+    for step in model.steps(until):
+        weights = model.push_pull(gradient(step)).result()
+    return weights.flat.tobytes()
+
+
+def strides(client, name):
+    return {shard.stride for shard in client.describe(name).shards}
+
+
+def test_a_leader_killed_between_staging_and_release_changes_no_bit(cluster):
+    with paramserver.connect(cluster.endpoints, timeout=100) as client:
+        results = []
+        for name in ("calm", "killed"):
+            first, second = opened(client, name, ranks=2, local_update=True), opened(client, name, ranks=2, rank=1)
+            steps = steps_of(first)
+            for step in range(3):
+                held = steps.result(steps.begin(None, None, hold=True))
+                for tensor, values in gradient(step).items():
+                    held.put(tensor, values)
+                other = second.push_pull(gradient(step, 1))
+                for tensor, mean in steps.mean_gradients(held, None):
+                    np.testing.assert_array_equal(mean, (gradient(step)[tensor] + gradient(step, 1)[tensor]) / 2)
+                if (name, step) == ("killed", 1):
+                    cluster.kill(killed := cluster.leader_of(first.groups[0]))
+                    cluster.start_server(killed)
+                results += [held.finish().result().flat.tobytes(), other.result().flat.tobytes()]
+        assert strides(client, "killed") == {3}
+        assert results[0::2] == results[1::2]
+        assert results[:6] == results[6:]
+
+
+def test_a_local_update_follows_a_changed_learning_rate_without_parameter_groups(cluster, caplog):
+    with paramserver.connect(cluster.endpoints, timeout=100) as client:
+        models = [opened(client, f"rate {local}", max_grad_norm=None, local_update=local) for local in (False, True)]
+        for model in models:
+            model.set_learning_rate(0.5, from_step=1)
+        assert train(models[0], 7) == train(models[1], 7)
+        assert "did not match" not in caplog.text
+
+
+def test_weights_from_a_follower_on_this_host_are_those_of_the_leader(cluster, monkeypatch):
+    monkeypatch.setattr(Engine, "nearby_bytes_min", 0)
+    monkeypatch.setattr("paramserver.worker.client.on_this_host", lambda addresses: frozenset([*addresses][:1]))
+    groups, fetch = set(), Engine._fetch_nearby
+    monkeypatch.setattr(Engine, "_fetch_nearby", lambda self, *given: groups.add(given[1]) or fetch(self, *given))
+    with paramserver.connect(cluster.endpoints, timeout=100) as client:
+        client._find_local_servers()
+        model = opened(client, "nearby")
+        cluster.await_leaders(model.groups)
+        (here,) = client._replicas.on_this_host
+        followed = {group for group in model.groups if client.leaders()[group].address != here}
+        assert train(model, 3) == train(opened(client, "far", local_update=True), 3)
+        assert groups >= followed & {group for group, route in client.leaders().items() if route.address != here}
+
+
+def test_only_addresses_of_this_machine_are_local():
+    assert on_this_host(["127.0.0.1:7101", "localhost:7102", "a..b:7103"]) == {"127.0.0.1:7101", "localhost:7102"}
+
+
+@pytest.mark.timeout(300)
+def test_stripes_begin_when_all_servers_of_652e0370_are_upgraded(tmp_path):
+    with tarfile.open(COMPAT / "release-652e0370.tar.xz") as stored:
+        stored.extractall(tmp_path / "release", filter="data")
+    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
+    with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
+        with paramserver.connect(cluster.endpoints, timeout=100) as client:
+            for node in cluster.servers:
+                with opened(client, "old") as model:
+                    train(model, node)
+                with (
+                    pytest.raises(errors.FailedPrecondition, match=r"local_update=True needs .* older version"),
+                    opened(client, f"mixed {node}", local_update=True) as model,
+                ):
+                    train(model, 1)
+                assert strides(client, f"mixed {node}") == {0}
+                if node == 1:
+                    client.save("old", tmp_path / "contiguous.npz")
+                healthy = cluster.command("health", "--wait", "60", "--without", str(node))
+                assert healthy.returncode == 0, healthy.stdout + healthy.stderr
+                replaced = cluster.servers[node]
+                assert replaced.terminate(60) == 0
+                cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
+                cluster.start_server(node)
+            assert cluster.command("health", "--wait", "60").returncode == 0
+            expected = train(opened(client, "new"), 5)
+            assert train(opened(client, "old", local_update=True), 5) == expected
+            client.load(tmp_path / "contiguous.npz", name="loaded")
+            with opened(client, "loaded") as model:
+                train(model, 3)
+            client.save("loaded", tmp_path / "striped.npz")
+            assert train(opened(client, "loaded"), 5) == expected
+            assert [strides(client, name) for name in ("old", "new", "loaded")] == [{0}, {3}, {3}]
+            script = (
+                "import paramserver, sys; client = paramserver.connect(sys.argv[1]);"
+                "client.load(sys.argv[2], name='back');"
+                "client.model('new', paramserver.Spec.of(client.describe('new').spec))"
+            )
+            words = [sys.executable, "-c", script, cluster.endpoints, str(tmp_path / "striped.npz")]
+            old = cluster.start_child("old client", words, older)
+            assert old.wait(60) == 1
+            assert "upgrade the client" in old.last_words() + old.output()
+            assert (strides(client, "back"), train(opened(client, "back"), 5)) == ({0}, expected)
