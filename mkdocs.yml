@@ -93,6 +93,7 @@ nav:
   - Guides:
       - Frameworks:
           - guide/pytorch.md
+          - guide/slow-links.md
           - guide/transformers.md
           - guide/lightning.md
           - guide/keras.md
