@@ -181,6 +181,7 @@ class Assembly:
             backup=BackupService(self.catalogue_leader, catalogue, secured=secured, wall=wall),
             load=self.load,
             picture=picture,
+            leaders=self.shards.values,
         )
 
     @property

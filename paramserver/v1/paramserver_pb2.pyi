@@ -627,11 +627,14 @@ class RankState(google.protobuf.message.Message):
     LEASE_EPOCH_FIELD_NUMBER: builtins.int
     HELD_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    CLIENT_FIELD_NUMBER: builtins.int
     rank: builtins.int
     lease_epoch: builtins.int
     """0: never taken"""
     held: builtins.bool
     session: builtins.int
+    client: builtins.str
+    """in Admin/Status: the name of the session that holds the rank, or held it last"""
     def __init__(
         self,
         *,
@@ -639,8 +642,9 @@ class RankState(google.protobuf.message.Message):
         lease_epoch: builtins.int = ...,
         held: builtins.bool = ...,
         session: builtins.int = ...,
+        client: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["held", b"held", "lease_epoch", b"lease_epoch", "rank", b"rank", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["client", b"client", "held", b"held", "lease_epoch", b"lease_epoch", "rank", b"rank", "session", b"session"]) -> None: ...
 
 global___RankState = RankState
 
@@ -4071,6 +4075,34 @@ class Incident(google.protobuf.message.Message):
 global___Incident = Incident
 
 @typing.final
+class AwaitedRanks(google.protobuf.message.Message):
+    """The ranks that a leader waits for, while other ranks have sent their part of a step or of a gather."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    RANKS_FIELD_NUMBER: builtins.int
+    PLACE_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    step: builtins.int
+    place: builtins.str
+    """the block or the gather; it changes when the ranks make progress"""
+    @property
+    def ranks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        step: builtins.int = ...,
+        ranks: collections.abc.Iterable[builtins.int] | None = ...,
+        place: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["model", b"model", "place", b"place", "ranks", b"ranks", "step", b"step"]) -> None: ...
+
+global___AwaitedRanks = AwaitedRanks
+
+@typing.final
 class NodeStatus(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -4128,6 +4160,7 @@ class NodeStatus(google.protobuf.message.Message):
     USES_FIELD_NUMBER: builtins.int
     COMMITS_FIELD_NUMBER: builtins.int
     KERNELS_FIELD_NUMBER: builtins.int
+    AWAITED_FIELD_NUMBER: builtins.int
     MEMORY_CAPACITY_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
@@ -4175,6 +4208,10 @@ class NodeStatus(google.protobuf.message.Message):
     def commits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CommitTimes]:
         """by this node's leaders, for each 5 s of the last 5 min, oldest first"""
 
+    @property
+    def awaited(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AwaitedRanks]:
+        """by this node's leaders; empty from older servers"""
+
     def __init__(
         self,
         *,
@@ -4200,9 +4237,10 @@ class NodeStatus(google.protobuf.message.Message):
         uses: collections.abc.Iterable[global___ModelUse] | None = ...,
         commits: collections.abc.Iterable[global___CommitTimes] | None = ...,
         kernels: builtins.str = ...,
+        awaited: collections.abc.Iterable[global___AwaitedRanks] | None = ...,
         memory_capacity: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "protocol", b"protocol", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "protocol", b"protocol", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 

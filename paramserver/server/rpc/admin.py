@@ -24,6 +24,7 @@ from paramserver.server.rpc.calls import Calls, Context
 from paramserver.server.rpc.groups import Groups, Hosted, home_of
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
+from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.table.usage import table_states
 from paramserver.v1 import paramserver_pb2 as pb
@@ -67,6 +68,7 @@ class AdminService:
         backup: BackupService | None = None,
         load: Load | None = None,
         picture: Callable[[pb.NodeStatus], None] = lambda _: None,
+        leaders: Callable[[], Iterable[ShardLeader]] = tuple,
     ) -> None:
         """`picture`: adds what a live picture shows beside the rest."""
         self._identity = identity
@@ -82,6 +84,7 @@ class AdminService:
         self._backup = backup
         self._load = load or Load()
         self._picture = picture
+        self._leaders = leaders
 
     def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
         methods = {"Status": calls.unary(pb.StatusRequest, self.status)}
@@ -130,9 +133,21 @@ class AdminService:
             protocol=me.protocol,
             memory_capacity=me.memory_capacity,
         )
+        if not request.brief:
+            self._add_awaited(status)
         if request.picture:
             self._picture(status)
         return status
+
+    def _add_awaited(self, status: pb.NodeStatus) -> None:
+        """The ranks that this node's leaders wait for, and the names of the ranks' clients."""
+        for leader in self._leaders():
+            for model, (step, place, mask) in leader.awaited().items():
+                ranks = [rank for rank in range(mask.bit_length()) if mask >> rank & 1]
+                status.awaited.add(model=model, step=step, place=place, ranks=ranks)
+        for rank in (rank for described in status.models for rank in described.ranks):
+            if self._catalogue is not None and (session := self._catalogue.session(rank.session)) is not None:
+                rank.client = session.name
 
     def _tell_load(self, state: pb.GroupState, hosted: Hosted) -> None:
         """What the replica holds, and what it does for clients."""

@@ -465,6 +465,21 @@ class GradientAggregator:
                 self._propose(round_, complete)
         self._released.propose_again()
 
+    def awaited(self, *, gathering: bool) -> tuple[int, str, int] | None:
+        """The step, the place in it, and the ranks (as a bit mask) that other ranks are waiting for. `gathering`: a
+        call to this leader is waiting for a gather."""
+        gathers = self.shard.values.gathered.values() if gathering else ()
+        for gather in sorted((one for one in gathers if not one.complete), key=lambda one: one.order):
+            if missing := self._all_ranks & ~gather.ranks & ~self.past(gather.order):
+                return gather.position, f"gather {gather.key}", missing
+        rounds = sorted(filter(None, self._rounds), key=lambda one: (one.step, one.summed is not None, one.index))
+        for one in rounds:
+            held = one.summed is not None
+            missing = self._releases.missing(one.step, one.holders) if held else self._all_ranks & ~one.contributors
+            if missing and (held or one.complete is None):
+                return (one.step, f"block {one.index}", missing) if missing != self._all_ranks else None
+        return None
+
     def drained(self) -> bool:
         """Whether every complete sum is in the log. Incomplete ones are not worth waiting for."""
         whole = self._all_ranks

@@ -352,6 +352,11 @@ class ShardLeader:
             self.effects.flush()
         return stood
 
+    def awaited(self) -> dict[int, tuple[int, str, int]]:
+        """`GradientAggregator.awaited` of each model that waits for some of its ranks."""
+        models = self._aggregators.items() if self._leading else ()
+        return {model: found for model, one in models if (found := one.awaited(gathering=bool(self.value_waiters)))}
+
     def drained(self) -> bool:
         return all(aggregator.drained() for aggregator in self._aggregators.values())
 

@@ -23,10 +23,11 @@ class Releases:
 
     def awaited(self, step: int, holders: int) -> bool:
         """Whether a rank in the bit mask `holders` has yet to release the step."""
-        if not holders:
-            return False
-        released = sum(1 << rank for rank, (latest, _) in self._latest.items() if latest == step)
-        return bool(holders & ~released)
+        return bool(holders and self.missing(step, holders))
+
+    def missing(self, step: int, holders: int) -> int:
+        """The ranks in the bit mask `holders` that have yet to release the step."""
+        return holders & ~sum(1 << rank for rank, (latest, _) in self._latest.items() if latest == step)
 
     def norm(self, holders: int) -> float:
         """The norm with which all `holders` have released the step."""
