@@ -254,7 +254,8 @@ class Steps:
 
             async def work() -> Pushed:
                 begin()
-                flight = await engine.wait(budget)
+                with engine.awaited.watching():
+                    flight = await engine.wait(budget)
                 return Pushed(
                     step=current,
                     version=flight.version,
@@ -474,7 +475,8 @@ class Steps:
         """Begin the step if necessary, wait until it is done, and return the weights after it."""
         if begin is not None:
             begin()
-        flight = await self._handle.engine.wait(budget)
+        with self._handle.engine.awaited.watching():
+            flight = await self._handle.engine.wait(budget)
         weights: Any = flight.tensors
         if weights is None:
             weights = Tensors(self._handle.engine.layout)

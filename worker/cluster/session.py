@@ -161,6 +161,14 @@ def _with_rank(ranks: tuple[tuple[str, int], ...], model: str, rank: int) -> tup
     return (*(one for one in ranks if one[0] != key), (key, rank))[-RANKS_MAX:]
 
 
+def noted_rank(path: Path, model: str) -> int | None:
+    """The rank in this model that the file notes, if any. Another process may be using the file."""
+    with contextlib.suppress(SessionFileError):
+        if (found := _read(path)) is not None:
+            return dict(_of_cluster(found, str(found.get("cluster")), path).ranks).get(_digest(model))
+    return None
+
+
 def checked_place(place: str | os.PathLike[str]) -> Path:
     """Where a session file can be, as far as that shows without making one. Raises SessionFileError."""
     path = Path(os.path.expanduser(place))

@@ -24,6 +24,7 @@ from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import GradientCodec, Mode
 from paramserver.wire.tables.keys import Hashes
+from paramserver.worker.cluster.awaited_ranks import AwaitedRanks
 from paramserver.worker.cluster.catalogue import Catalogue, Description, Shard
 from paramserver.worker.cluster.discovery import Cluster, Watchers
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
@@ -155,6 +156,10 @@ class Engine:
     @cached_property
     def values(self) -> RankValues:
         return RankValues(self._network, self._cluster, self._routes, self._catalogue, self.model)
+
+    @cached_property
+    def awaited(self) -> AwaitedRanks:
+        return AwaitedRanks(self._network, lambda: self.servers, self.model.model)
 
     @property
     def servers(self) -> list[str]:
@@ -654,7 +659,9 @@ class Engine:
 
     def _why_incomplete(self, flight: StepInFlight, waiting: list[int]) -> list[str]:
         parts = [f"step {flight.step} is not complete in block{'s' * (len(waiting) > 1)} {ranges(waiting)}"]
-        if self._elastic:
+        if self.awaited.text:
+            parts.append(self.awaited.text)
+        elif self._elastic:
             parts.append("other workers may not have pushed it")
         elif self.model.spec.ranks > 1:
             parts.append(f"other ranks may not have pushed it ({ABSENT_HINT})")

@@ -72,6 +72,7 @@ RESPONSES: dict[Method, Callable[[bytes], Any]] = {
     Method.RENEW_LOCK: pb.RenewLockResponse.FromString,
     Method.RELEASE_LOCK: pb.ReleaseLockResponse.FromString,
     Method.ARRIVE: pb.ArriveResponse.FromString,
+    Method.STATUS: pb.NodeStatus.FromString,
     Method.LIST_LOCKS: pb.ListLocksResponse.FromString,
     Method.GATHER: pb.GatherResponse.FromString,
     Method.PUT_STATE: pb.PutStateResponse.FromString,

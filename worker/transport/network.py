@@ -37,6 +37,7 @@ class Method(StrEnum):
     PUBLISH = "Catalogue/Publish"
     ROLL_BACK = "Catalogue/RollBack"
     BACKUP = "Admin/Backup"
+    STATUS = "Admin/Status"
     ACQUIRE_LOCK = "Locks/Acquire"
     RENEW_LOCK = "Locks/Renew"
     RELEASE_LOCK = "Locks/Release"

@@ -308,6 +308,8 @@ class FakeCluster:
             self.calls.append((address, method))
             if method is Method.DESCRIBE_CLUSTER:
                 return self._describe_cluster(node)
+            if method is Method.STATUS:
+                return pb.NodeStatus(node=node)
             if self.leaders[0][0] != node:
                 raise self.not_leader(0)
             if method is Method.OPEN_SESSION:

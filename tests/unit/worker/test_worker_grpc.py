@@ -23,6 +23,7 @@ from tests.unit.worker.helpers import BLOCKS, applied_once, gradients, initial, 
 
 REQUESTS = {
     Method.DESCRIBE_CLUSTER: pb.DescribeClusterRequest,
+    Method.STATUS: pb.StatusRequest,
     Method.OPEN_SESSION: pb.OpenSessionRequest,
     Method.CREATE_MODEL: pb.CreateModelRequest,
     Method.DESCRIBE_MODEL: pb.DescribeModelRequest,

@@ -1,0 +1,75 @@
+"""The servers report which rank a step or a gather waits for, and a waiting worker's message names it."""
+
+from __future__ import annotations
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.admin import status
+from paramserver.lab.cluster import Cluster, wait_for
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import AdminStub
+from paramserver.wire.awaited import awaited
+from paramserver.worker.cluster import awaited_ranks
+
+WEIGHTS = {"w": np.zeros(1 << 14, np.float32)}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster() as running:
+        yield running
+
+
+@pytest.fixture
+def ranks(cluster, request, monkeypatch):
+    """Ranks 0 to 2 of a model with blocks in every group."""
+    monkeypatch.setattr(awaited_ranks, "FIRST_S", 0.05)
+    monkeypatch.setattr(awaited_ranks, "INTERVAL_S_MAX", 0.05)
+    options = {"optimizer": paramserver.sgd(0.1), "initial": WEIGHTS, "ranks": 3, "block_bytes": 1 << 13}
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(paramserver.connect(cluster.endpoints, name=f"host-{n}")) for n in range(3)]
+        yield [one.model(request.node.name, WEIGHTS, rank=rank, **options) for rank, one in enumerate(clients)]
+
+
+def missing(cluster, name):
+    statuses = []
+    for address in cluster.endpoints.split(","):
+        with status.open_channel(address) as channel:
+            statuses.append(AdminStub(channel).Status(pb.StatusRequest()))
+    return next((one.clients for one in awaited(statuses).values() if one.name == name), {})
+
+
+def test_a_waiting_step_names_the_missing_ranks_and_their_hosts(cluster, ranks, caplog, monkeypatch):
+    monkeypatch.setattr(awaited_ranks, "LOG_AFTER_S", 0)
+    assert missing(cluster, ranks[0].name) == {}
+    steps = [ranks[0].push_pull(WEIGHTS)]
+    wait_for(lambda: "waiting for rank 1 (host-1), rank 2 (host-2)" in ranks[0].why(), "both ranks to be named", 25)
+    steps.append(ranks[2].push_pull(WEIGHTS))
+    wait_for(lambda: ranks[0].why().endswith("waiting for rank 1 (host-1)"), "one rank to be named", 25)
+    wait_for(lambda: "is waiting for rank 1 (host-1) after" in caplog.text, "the log line", 25)
+    for step in [*steps, ranks[1].push_pull(WEIGHTS)]:
+        step.result()
+    assert missing(cluster, ranks[0].name) == {}
+
+
+def test_a_rank_that_does_not_join_a_gather_is_reported(cluster, ranks):
+    with ThreadPoolExecutor(2) as threads:
+        calls = [threads.submit(model.gather, 1, step=0) for model in ranks[:2]]
+        wait_for(lambda: missing(cluster, ranks[0].name) == {2: "host-2"}, "the missing rank", 25)
+        ranks[2].gather(1, step=0)
+    assert all(call.exception() is None for call in calls)
+
+
+def test_a_rank_that_has_sent_its_gradient_but_not_submitted_it_is_reported(cluster, ranks):
+    begun = [model._steps.result(model._steps.begin(None, None, hold=True)) for model in ranks]
+    for step in begun:
+        step.put("w", WEIGHTS["w"])
+    steps = [step.finish() for step in begun[1:]]
+    wait_for(lambda: missing(cluster, ranks[0].name) == {0: "host-0"}, "the missing rank", 25)
+    for step in [*steps, begun[0].finish()]:
+        step.result()

@@ -1,0 +1,65 @@
+"""Asks the servers which ranks a slow step is waiting for, so that messages can name them and their hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterator, Sequence
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.awaited import awaited
+from paramserver.wire.errors import Refusal
+from paramserver.wire.listing import listed
+from paramserver.worker.transport.network import Method, Network
+
+log = logging.getLogger("paramserver")
+
+FIRST_S, INTERVAL_S_MAX = 2.0, 16.0
+LOG_AFTER_S = 30.0
+CALL_S = 2.0
+
+
+class AwaitedRanks:
+    def __init__(self, network: Network, addresses: Callable[[], Sequence[str]], model: int) -> None:
+        self._network, self._addresses, self._model = network, addresses, model
+        self._task: asyncio.Task[None] | None = None
+        self.text = ""
+        """Such as "waiting for rank 3 (gpu-1-40211)". It is empty unless the servers have named a rank."""
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Keep `text` current during a wait on the event loop. A short wait causes no call."""
+        self.text = ""
+        timer = asyncio.get_running_loop().call_later(FIRST_S, self._start)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            if self._task is not None:
+                self._task.cancel()
+                self._task = None
+
+    def _start(self) -> None:
+        self._task = self._task or asyncio.create_task(self._watch())
+
+    async def _watch(self) -> None:
+        waited_s, logged = FIRST_S, ""
+        while True:
+            statuses = await asyncio.gather(*map(self._status, self._addresses()))
+            self.text, found = "", awaited(statuses).get(self._model)
+            if found is not None:
+                ranks = (f"rank {rank} ({client or 'not connected yet'})" for rank, client in found.clients.items())
+                self.text = f"waiting for {listed(ranks, ', ')}"
+                if waited_s >= LOG_AFTER_S and self.text != logged:
+                    logged = self.text
+                    log.warning("step %d of %r is %s after %.0f s", found.step, found.name, self.text, waited_s)
+            await asyncio.sleep(pause_s := min(waited_s, INTERVAL_S_MAX))
+            waited_s += pause_s
+
+    async def _status(self, address: str) -> pb.NodeStatus:
+        try:
+            status: pb.NodeStatus = await self._network.call(address, Method.STATUS, pb.StatusRequest(), CALL_S)
+        except Refusal:
+            return pb.NodeStatus()
+        return status
