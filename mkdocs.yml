@@ -104,6 +104,7 @@ nav:
           - guide/libraries.md
       - Training:
           - guide/launch.md
+          - guide/machines.md
           - guide/checkpoints.md
           - guide/learning-rate.md
           - guide/partial-gradients.md

@@ -9,6 +9,7 @@ certificate that is made again keeps its key, so that the two always fit. Must n
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
@@ -77,6 +78,24 @@ def create(
         made.append(folder / f"{name}.crt")
         _write(made[-1], _pem(certificate) + bridge)
     return made
+
+
+def from_secret(folder: Path, secret: bytes, host: str | None) -> None:
+    """Write `ca.crt` and the certificates `client` and, with a host, `node`. The CA's key is derived from the secret,
+    so machines that share it trust each other without exchanging files. That key is not stored."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    # scrypt makes it expensive to test guesses against a certificate. 248 bits are below the order of the curve.
+    digest = hashlib.scrypt(secret, salt=CA_NAME.encode(), n=1 << 15, r=8, p=1, maxmem=1 << 26, dklen=31)
+    authority, now = ec.derive_private_key(int.from_bytes(digest) + 1, ec.SECP256R1()), datetime.now(UTC)
+    issuer = _root(authority, now)
+    _write(folder / "ca.crt", _pem(issuer))
+    connects, serves = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
+    client = _signed(CLIENT, _key(folder / "client.key"), issuer, authority, (now, CA_DAYS), [connects], [])
+    _write(folder / "client.crt", _pem(client))
+    if host is not None:
+        names = [_named(each) for each in dict.fromkeys((host, *LOOPBACK))]
+        node = _signed(host, _key(folder / "node.key"), issuer, authority, (now, CA_DAYS), [connects, serves], names)
+        _write(folder / "node.crt", _pem(node))
 
 
 def ends(folder: Path) -> datetime:

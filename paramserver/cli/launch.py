@@ -1,4 +1,4 @@
-"""`paramserver launch`: a training script N times on this machine, each with its rank.
+"""`paramserver launch`: a training script N times on this machine, which may be one of several.
 
 Owns how a `JobPlan` is made from flags and the environment, and the folder for session files if none was named. Must
 not know: processes and signals.
@@ -13,50 +13,70 @@ import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from paramserver.cli import flags, paths
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.flags import Flag
+from paramserver.cli.launcher import machines
 from paramserver.cli.protocol import PROTOCOL, server_flags
 from paramserver.cli.text import escape
 from paramserver.logs import now
 
+if TYPE_CHECKING:
+    from paramserver.cli.launcher.host_server import HostServer
+    from paramserver.cli.launcher.job import Service
+    from paramserver.cli.launcher.servers import LocalServers
+
 DESCRIPTION = """\
 Run N copies of a training script on this machine, and restart any that fail. In the script, paramserver.connect()
-finds the servers and its session automatically. The rank and world size are in the environment."""
+finds the servers and its session automatically. The rank and world size are in the environment. A Python script
+restarts warm, from a standby that has already imported its libraries. On several machines, run one launcher on each."""
 EPILOG = f"""\
 examples:
   paramserver launch -n 2 --local-servers run1 -- python train.py
   paramserver launch --local-servers run1 -- paramserver model save NAME FILE
   paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python train.py --epochs 3
+  paramserver launch --nnodes 4 --node-rank K -n 8 --servers ps-1:7101,ps-2:7101,ps-3:7101 -- python train.py
+  paramserver launch --hosts a,b,c --node-rank K -n 8 --local-servers run1 --secret-file F -- python x.py
 
 environment of each worker:
   {flags.SERVERS.environment}, PARAMSERVER_SESSION   used by connect() without arguments
   PARAMSERVER_RANK, PARAMSERVER_RANKS        the rank, from 0, and the number of workers
-  RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE
-                                             the same, under torchrun's names
+  RANK, WORLD_SIZE                           the same, under torchrun's names
+  LOCAL_RANK, LOCAL_WORLD_SIZE               the same, on this machine
+  GROUP_RANK, GROUP_WORLD_SIZE               with several machines: --node-rank and --nnodes
   TORCHELASTIC_RESTART_COUNT                 how often this rank has been restarted
 
 Each worker sees all GPUs, as with torchrun. `paramserver worker` and paramserver.Link select the GPU by LOCAL_RANK.
 In PyTorch, call torch.cuda.set_device(int(os.environ["LOCAL_RANK"])).
 
 Ctrl-C, SIGTERM and SIGHUP are forwarded to the workers, which are killed after --grace seconds or a second Ctrl-C.
+SIGUSR1 and SIGUSR2 are forwarded too, and the job continues.
 The launcher exits with the code of the first worker that fails with no restart left, or with 128 + N for signal N.
 """
 COMMAND = "paramserver launch -n 4 -- python train.py"
 FLAGS = (
-    Flag("--workers", "number of workers to start", flags.integer(1, 64), 1, "N", short="-n"),
+    Flag("--workers", "number of workers on this machine", flags.integer(1, 64), 1, "N", short="-n"),
+    Flag("--nproc-per-node", "torchrun's name for --workers", flags.integer(1, 64), metavar="N",
+         environment="PET_NPROC_PER_NODE"),
     flags.SERVERS,
-    Flag("--local-servers", "instead of --servers: run three servers on loopback for this job, with their data in "
-         "DIR; reuse DIR to resume", flags.path, metavar="DIR"),
+    Flag("--local-servers", "instead of --servers: run servers for this job, three on loopback or one on each "
+         "of --hosts, with their data in DIR; reuse DIR to resume", flags.path, metavar="DIR"),
     PROTOCOL._replace(help="consensus protocol of --local-servers, raft or paxos; permanent for DIR"),
-    Flag("--max-restarts", "maximum number of worker restarts in the entire job",
+    Flag("--max-restarts", "maximum number of worker restarts on this machine",
          flags.integer(0, 1_000_000), 3, "N"),
     Flag("--session-dir", "directory for the workers' session files; reuse it so that the next job gets its ranks "
          "immediately [a temporary directory, or under --local-servers]", flags.path, metavar="DIR"),
     Flag("--log-dir", "append each worker's output to rankN.log in this directory instead of printing it", flags.path,
          metavar="DIR"),
     Flag("--grace", "time between the stop signal and SIGKILL", flags.number(0, 86_400), 10.0, "SECONDS"),
+    Flag("--cold-restarts", "keep no standby processes; each restart imports the script's libraries again"),
+    Flag("--process-group", "this machine's workers form one torch.distributed group (DDP or FSDP2), which is one rank "
+         "of the model: set MASTER_ADDR, and restart them together"),
+    Flag("--watchdog", "print the Python stack of a rank that the others have waited for this long, and restart it "
+         "[off]", flags.number(1, 86_400), metavar="SECONDS"),
+    *machines.FLAGS,
 )  # fmt: skip
 REMOTE_FLAGS = (flags.SERVERS, *flags.TLS)
 """These describe an existing cluster, so they conflict with --local-servers."""
@@ -77,40 +97,58 @@ def run(values: flags.Values, problems: list[str]) -> int:
         problems.append(f"command '{escape(command[0])}': no such program{near or _not_a_program(command[0])}")
     if local := values["local_servers"]:
         problems += [
-            f"{flag.name} conflicts with --local-servers, which starts its own servers without TLS"
+            f"{flag.name} conflicts with --local-servers, which starts its own servers"
             for flag in REMOTE_FLAGS
             if flag.key in values.given
         ]
     elif server_flags(values):
         problems.append("--protocol needs --local-servers: an existing cluster keeps the protocol it was created with")
+    place = machines.read(values, problems)
     flags.raise_problems(problems, "launch")
 
-    from paramserver.cli import launch_gpus
-    from paramserver.cli.launch_job import Job, JobPlan
-    from paramserver.cli.launch_servers import LocalServers
+    from paramserver.cli.launcher import gpus
+    from paramserver.cli.launcher.agent_link import AgentLink
+    from paramserver.cli.launcher.children import interruptible
+    from paramserver.cli.launcher.job import Job
+    from paramserver.cli.launcher.plan import JobPlan
+    from paramserver.lab.ports import ReservedPorts
 
     with ExitStack() as stack:
-        servers, sessions = None, values["session_dir"]
+        servers, sessions = _own_servers(values, place, stack), values["session_dir"]
         if local:
-            servers = LocalServers(folder(local, "--local-servers"), stack, say, server_flags(values))
             sessions = sessions or os.path.join(local, "sessions")
-            os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)  # it belongs to another cluster
         sessions = sessions or stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-job-"))
         plan = JobPlan(
             command=command,
-            workers=values["workers"],
+            workers=place.workers,
             servers=servers.endpoints if servers else ",".join(values["servers"]),
             session_folder=folder(sessions, "--session-dir"),
             max_restarts=values["max_restarts"],
             grace_s=values["grace"],
             log_folder=folder(values["log_dir"], "--log-dir") if values["log_dir"] else None,
-            gpus=launch_gpus.line(values["workers"], launch_gpus.visible()),
+            gpus=gpus.line(place.workers, gpus.visible()),
+            nodes=place.nodes,
+            node_rank=place.node_rank,
+            master_port=stack.enter_context(ReservedPorts(1)).numbers[0] if values["process_group"] else None,
+            warm=not values["cold_restarts"],
+            watchdog=values["watchdog"] is not None,
         )
+        stack.enter_context(interruptible())
+        services: list[Service] = []
         if servers:
             stack.enter_context(servers.running())
-        supervise = servers.supervise if servers else lambda: True
+            services.append(servers)
+        agent, check = None, servers.check if servers else lambda: None
+        if place.nodes > 1 or place.hosts or plan.watchdog:
+            agent = stack.enter_context(AgentLink(plan, place, values["watchdog"], say))
+            agent.join(check)
+            services.append(agent)
         try:
-            return Job(plan, sys.stdout.buffer, sys.stderr.buffer, say, supervise).run()
+            job = Job(plan, (sys.stdout.buffer, sys.stderr.buffer), say, services)
+            code = job.run()
+            if agent is not None:
+                agent.leave(job, check)
+            return code
         except BrokenPipeError:
             hint = "the workers were killed; use --log-dir to write their output to files"
             raise CommandError("standard output was closed", hint) from None
@@ -121,6 +159,19 @@ def run(values: flags.Values, problems: list[str]) -> int:
                 [f"command '{escape(command[0])}': {error.strerror}"],
                 "put the interpreter before the script: python train.py",
             ) from error
+
+
+def _own_servers(values: flags.Values, place: machines.Place, stack: ExitStack) -> LocalServers | HostServer | None:
+    from paramserver.cli.launcher.host_server import HostServer
+    from paramserver.cli.launcher.servers import LocalServers
+
+    if not values["local_servers"]:
+        return None
+    directory = folder(values["local_servers"], "--local-servers")
+    os.environ.pop("PARAMSERVER_ACCESS_TOKEN", None)  # it belongs to another cluster
+    if place.hosts:
+        return HostServer(directory, place, stack, say, server_flags(values))
+    return LocalServers(directory, stack, say, server_flags(values))
 
 
 def folder(path: str, flag: str) -> Path:

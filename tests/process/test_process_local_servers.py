@@ -19,7 +19,8 @@ import numpy as np
 import pytest
 
 from paramserver.cli import codes
-from paramserver.cli.launch_servers import RESTARTS_MAX, STATE_FILE
+from paramserver.cli.launcher.children import RESTARTS_MAX
+from paramserver.cli.launcher.servers import STATE_FILE
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import tied
 
@@ -218,7 +219,7 @@ def test_a_second_launch_on_the_directory_or_a_copy_is_rejected(launch: Start, t
     shutil.copy(tmp_path / "run" / STATE_FILE, tmp_path / "copy")
     assert "is using a copy of it" in launch("--", "true", directory="copy").ends(codes.USAGE)
     job.process.terminate()
-    assert "restart" not in job.ends(codes.TERMINATED)
+    assert "restart 1 of" not in job.ends(codes.TERMINATED)
 
 
 @pytest.mark.usefixtures("interrupted")

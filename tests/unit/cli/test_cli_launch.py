@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli import launch_gpus
 from paramserver.cli.entry import run
-from paramserver.cli.launch_job import JobPlan
-from paramserver.cli.launch_lines import LINE_BYTES_MAX, Lines
+from paramserver.cli.launcher import gpus
+from paramserver.cli.launcher.lines import LINE_BYTES_MAX, Lines
+from paramserver.cli.launcher.plan import JobPlan
 from paramserver.worker.environment import from_environment, rank_from_environment
 from paramserver.worker.errors import InvalidArgument
 
@@ -129,22 +129,22 @@ def test_ranks_come_from_the_launcher_torchrun_or_the_caller() -> None:
 
 
 def test_gpus_are_counted_as_cuda_does_and_each_rank_is_told_of_its_own(tmp_path: Path) -> None:
-    assert launch_gpus.visible({}, tmp_path / "none") == 0
+    assert gpus.visible({}, tmp_path / "none") == 0
     for number in range(4):
         (tmp_path / f"0000:{number}").mkdir()
     for chosen, count in ((None, 4), ("", 0), ("-1", 0), ("2,0", 2), ("1,9,0", 1), ("GPU-1a,GPU-2b", 2), ("MIG-3", 1)):
         environment = {} if chosen is None else {"CUDA_VISIBLE_DEVICES": chosen}
-        assert launch_gpus.visible(environment, tmp_path) == count, chosen
-    assert launch_gpus.line(8, 0) is None
-    assert launch_gpus.line(1, 8) == "GPU 0 of 8 for rank 0, by LOCAL_RANK"
-    assert launch_gpus.line(8, 8) == "GPU 0 to 7 of 8 for rank 0 to 7, by LOCAL_RANK"
-    assert launch_gpus.line(8, 3) == "8 workers share 3 GPUs: rank R uses GPU R % 3; use -n 3 for one worker per GPU"
+        assert gpus.visible(environment, tmp_path) == count, chosen
+    assert gpus.line(8, 0) is None
+    assert gpus.line(1, 8) == "GPU 0 of 8 for rank 0, by LOCAL_RANK"
+    assert gpus.line(8, 8) == "GPU 0 to 7 of 8 for rank 0 to 7, by LOCAL_RANK"
+    assert gpus.line(8, 3) == "8 workers share 3 GPUs: rank R uses GPU R % 3; use -n 3 for one worker per GPU"
 
 
 def test_the_launcher_says_whose_each_gpu_is(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(launch_gpus, "visible", lambda: 1)
+    monkeypatch.setattr(gpus, "visible", lambda: 1)
     assert run(["launch", "-n", "2", "--servers", SERVERS, "--", "true"]) == 0
     first, second, *_ = capfd.readouterr().err.splitlines()
     assert "2 workers, processes" in first

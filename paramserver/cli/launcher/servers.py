@@ -2,7 +2,7 @@
 
 Invariants: nothing is written to a directory unless it is empty or holds the state file of an earlier launch; one
 launcher at a time runs a cluster; no server outlives this process (see `paramserver.lab.processes`). Starts no thread
-and does not import gRPC, because the launcher forks its workers. Must not know: the job and its workers.
+and does not import gRPC, because the launcher forks its workers.
 """
 
 from __future__ import annotations
@@ -12,26 +12,22 @@ import fcntl
 import json
 import os
 import secrets
-import signal
 import socket
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from types import FrameType
 
-import paramserver
 from paramserver.cli import codes
 from paramserver.cli.codes import CommandError, UsageProblems
-from paramserver.cli.launch_job import PASSED_ON, how_it_ended
+from paramserver.cli.launcher.children import Servers, shielded
+from paramserver.cli.launcher.job import Job
+from paramserver.cli.launcher.workers import how_it_ended
 from paramserver.lab.errors import LabError
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 
 NODES = 3
-RESTARTS_MAX = 10
-"""Per server and launch."""
 READY_TIMEOUT_S = 300.0
 """After a crash a server verifies its log before it is ready, which takes long for a large model."""
 STATE_FILE = "local-servers.json"
@@ -77,8 +73,7 @@ class LocalServers:
         self._addresses = {node: f"{ReservedPorts.host}:{port}" for node, port in enumerate(self._state.ports, 1)}
         self.endpoints = ",".join(self._addresses.values())
         self._servers = {node: self._server(node) for node in self._addresses}
-        self._restarts = dict.fromkeys(self._servers, 0)
-        self._stopping = False
+        self._children = Servers(list(self._servers.values()), say)
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -88,10 +83,7 @@ class LocalServers:
             CommandError: A server did not start, or a signal interrupted the start.
         """
         with ExitStack() as stack:
-            for number in PASSED_ON:
-                if signal.getsignal(number) is not signal.SIG_IGN:
-                    stack.callback(signal.signal, number, signal.signal(number, self._interrupt))
-            stack.callback(self._stop)
+            stack.callback(self._children.stop)
             for node, server in self._servers.items():
                 server.start()
                 self._say(f"server {node} at {self._addresses[node]}, process {server.pid}, log {server.log}")
@@ -100,28 +92,23 @@ class LocalServers:
             self._say(f"servers are ready: paramserver status --servers {self.endpoints}")
             yield
 
-    def supervise(self) -> bool:
-        """Restart servers that have exited, without waiting for them. Return whether a majority is left."""
-        for node, server in list(self._servers.items()):
-            if (code := server.code) is None:
-                continue
-            event = f"server {node} {how_it_ended(code)}"
-            if code != codes.STORAGE and self._restarts[node] < RESTARTS_MAX:
-                self._restarts[node] += 1
-                server.start()
-                self._say(f"{event}: restart {self._restarts[node]} of {RESTARTS_MAX}, process {server.pid}")
-            else:
-                cause = "its storage failed" if code == codes.STORAGE else f"it was restarted {RESTARTS_MAX} times"
-                self._say(f"{event}: it stays down because {cause}; see {server.log}")
-                del self._servers[node]
-        return len(self._servers) > NODES // 2
+    def pids(self) -> set[int]:
+        return self._children.pids()
+
+    def check(self) -> None:
+        """Supervise the servers while no job runs."""
+        self._children.restart_exited(stopping=False)
+
+    def supervise(self, job: Job) -> None:
+        """Restart servers that have exited, and stop the job if no majority is left."""
+        self._children.restart_exited(stopping=job.code is not None)
+        if len(self._children.running) <= NODES // 2:
+            job.fail(codes.UNREACHABLE, "a majority of the servers is down:")
 
     # --- processes
 
     def _server(self, node: int) -> Child:
-        # -P keeps the user's modules in the working directory from shadowing those that a server imports.
-        in_checkout = Path(paramserver.__file__).parents[1] == Path.cwd()
-        command = [sys.executable, *(() if in_checkout else ("-P",)), "-m", "paramserver", "server"]
+        command = shielded("paramserver", "server")
         members = ",".join(f"{one}={address}" for one, address in self._addresses.items())
         command += ["--node", str(node), "--members", members, "--token", self._state.token]
         command += ["--data-dir", str(self._directory / f"node-{node}"), *self._flags]
@@ -146,17 +133,6 @@ class LocalServers:
                     f"the job was not started; see {culprit.log}",
                     code=codes.UNREACHABLE,
                 ) from None
-
-    def _interrupt(self, number: int, frame: FrameType | None) -> None:
-        """Handles signals before and after the job, which has its own handlers."""
-        if not self._stopping:
-            self._stopping = True
-            raise CommandError(f"interrupted by {signal.Signals(number).name}", code=128 + number)
-
-    def _stop(self) -> None:
-        self._stopping = True
-        for server in self._servers.values():
-            server.terminate()
 
     # --- the directory
 

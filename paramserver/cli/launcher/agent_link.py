@@ -1,0 +1,124 @@
+"""The launcher's side of its agent, the process that talks to the servers (see agent.py).
+
+The agent is a separate process because gRPC starts threads, and the launcher forks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import socket
+import subprocess
+import time
+from collections.abc import Callable
+from typing import Any, Self
+
+from paramserver.cli import codes
+from paramserver.cli.codes import CommandError
+from paramserver.cli.launcher.children import RESTARTS_MAX, shielded
+from paramserver.cli.launcher.job import TICK_S, Job
+from paramserver.cli.launcher.machines import Place
+from paramserver.cli.launcher.plan import JobPlan
+from paramserver.cli.launcher.workers import READ_BYTES, how_it_ended
+from paramserver.lab.processes import tied
+
+RELEASE_S = 3.0
+"""How long a launcher that is stopping waits for its agent to release the node rank."""
+
+
+class AgentLink:
+    def __init__(self, plan: JobPlan, place: Place, watchdog_s: float | None, say: Callable[[str], None]) -> None:
+        self._say, self._place = say, place
+        group = " --process-group" * (plan.master_port is not None)
+        self._settings = {
+            "servers": plan.servers.split(","),
+            "colocated": bool(place.hosts),
+            "nodes": place.nodes,
+            "node_rank": place.node_rank,
+            "job_id": place.job_id,
+            "launcher": f"{socket.gethostname()[:100]} (process {os.getpid()})",
+            "flags": f"--nnodes {place.nodes} -n {place.workers}{group}",
+            "timeout_s": place.join_timeout_s,
+            "watchdog_s": watchdog_s,
+            "ranks": place.nodes if group else place.nodes * place.workers,
+            "sessions": [str(plan.session_file(local)) for local in range(plan.workers)],
+        }
+        self._restarts = 0
+        self._start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._end()
+
+    def pids(self) -> set[int]:
+        return {self._process.pid}
+
+    def join(self, check: Callable[[], None]) -> None:
+        """Wait until this launcher holds its node rank, and call `check` meanwhile. Raises CommandError."""
+        while True:
+            code = self._process.poll()
+            events = self._events(TICK_S)
+            check()
+            for kind, *fields in events:
+                if kind == "failed":
+                    raise CommandError(fields[1], fields[2], code=fields[0])
+                if kind == "joined":
+                    return
+            if code is not None:
+                raise CommandError(f"the launcher's agent {how_it_ended(code)}", code=codes.INTERNAL)
+
+    def supervise(self, job: Job) -> None:
+        code = self._process.poll()
+        for kind, *fields in self._events(0):
+            if kind == "failed":
+                job.fail(fields[0], f"{fields[1]}; {fields[2]}:")
+            elif kind == "hung":
+                job.abort_hung(*fields)
+        if code is None or job.code is not None:
+            return
+        event = f"the launcher's agent on {socket.gethostname()} {how_it_ended(code)}"
+        if self._restarts == RESTARTS_MAX:
+            job.fail(codes.INTERNAL, f"{event} after {RESTARTS_MAX} restarts:")
+            return
+        self._restarts += 1
+        self._end()
+        self._start()
+        self._say(f"{event}: restart {self._restarts} of {RESTARTS_MAX}, process {self._process.pid}")
+
+    def leave(self, job: Job, check: Callable[[], None]) -> None:
+        """Release the node rank, and wait while other machines' workers may need this machine's server."""
+        grace_s = max(0.0, (job.deadline_s or 0.0) - time.monotonic())
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self._input, json.dumps([job.code is None, grace_s]).encode() + b"\n")
+        end_s = float("inf") if job.code is None else time.monotonic() + grace_s + RELEASE_S
+        while self._process.poll() is None and time.monotonic() < end_s:
+            self._events(TICK_S)
+            if job.code is None:
+                check()
+        self._events(0)
+
+    def _start(self) -> None:
+        command = tied(shielded("paramserver.cli.launcher.agent", json.dumps(self._settings)))
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._input, self._output, self._rest = self._process.stdin.fileno(), self._process.stdout.fileno(), b""
+
+    def _end(self) -> None:
+        with self._process:
+            self._process.kill()
+
+    def _events(self, timeout_s: float) -> list[list[Any]]:
+        """The agent's new events. Lines for the user are printed here."""
+        if select.select([self._output], [], [], timeout_s)[0]:
+            self._rest += os.read(self._output, READ_BYTES)
+        *lines, self._rest = self._rest.split(b"\n")
+        events = [json.loads(line) for line in lines]
+        for kind, *fields in events:
+            if kind == "say":
+                self._say(*fields)
+        return events

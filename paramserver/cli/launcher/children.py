@@ -1,0 +1,108 @@
+"""Keeps the launcher's servers running for as long as its workers need them.
+
+Slurm and systemd send SIGTERM to every process of a job at once. A server that obeyed would stop before the workers'
+last save, so servers run with that signal blocked, and the launcher stops them with SIGINT.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import paramserver
+from paramserver.cli import codes
+from paramserver.cli.codes import CommandError
+from paramserver.cli.launcher.job import STOPPING, WARNINGS
+from paramserver.cli.launcher.workers import how_it_ended
+from paramserver.lab.errors import LabError
+from paramserver.lab.processes import TERMINATE_TIMEOUT_S, Child
+
+RESTARTS_MAX = 10
+"""Per server and launch."""
+RELAY_AFTER_S = 1.0
+"""A SIGTERM was meant for one server alone if the launcher has not received its own within this time."""
+_SHIELD = """
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2})
+os.execv(sys.argv[1], sys.argv[1:])
+"""
+
+
+def shielded(module: str, *words: str) -> list[str]:
+    """A command that runs one of our modules with the signals that a scheduler sends to a job blocked."""
+    # -P keeps the user's modules in the working directory from shadowing those that we import.
+    flags = () if Path(paramserver.__file__).parents[1] == Path.cwd() else ("-P",)
+    return [sys.executable, "-I", "-S", "-c", _SHIELD, sys.executable, *flags, "-m", module, *words]
+
+
+@contextlib.contextmanager
+def interruptible() -> Iterator[None]:
+    """Outside the job, which has its own handlers, turn the first stopping signal into a CommandError."""
+    received: list[int] = []
+
+    def interrupt(number: int, _: object) -> None:
+        if number in STOPPING and not received:
+            received.append(number)
+            raise CommandError(f"interrupted by {signal.Signals(number).name}", code=128 + number)
+
+    with contextlib.ExitStack() as stack:
+        for number in (*STOPPING, *WARNINGS):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                stack.callback(signal.signal, number, signal.signal(number, interrupt))
+        yield
+
+
+class Servers:
+    """`running` loses a server that stays down."""
+
+    def __init__(self, servers: Sequence[Child], say: Callable[[str], None]) -> None:
+        self.running = list(servers)
+        self._say = say
+        self._restarts = dict.fromkeys(servers, 0)
+        self._terminated_s: dict[int, float] = {}
+
+    def pids(self) -> set[int]:
+        return {server.pid for server in self.running}
+
+    def restart_exited(self, *, stopping: bool) -> None:
+        """Restart servers that have exited, without waiting for them. `stopping`: the job is being stopped."""
+        for server in list(self.running):
+            if (code := server.code) is None:
+                if not stopping:
+                    self._relay_sigterm(server)
+                continue
+            event = f"{server.name} {how_it_ended(code)}"
+            if code != codes.STORAGE and self._restarts[server] < RESTARTS_MAX:
+                self._restarts[server] += 1
+                server.start()
+                self._say(f"{event}: restart {self._restarts[server]} of {RESTARTS_MAX}, process {server.pid}")
+            else:
+                cause = "its storage failed" if code == codes.STORAGE else f"it was restarted {RESTARTS_MAX} times"
+                self._say(f"{event}: it stays down because {cause}; see {server.log}")
+                self.running.remove(server)
+
+    def stop(self) -> None:
+        """Stop the servers one by one. Call this inside `interruptible`; signals no longer interrupt it."""
+        for number in STOPPING:
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, lambda *_: None)
+        for server in (one for one in self.running if one.running):
+            server.resume()
+            server.interrupt()
+            try:
+                server.wait(TERMINATE_TIMEOUT_S)
+            except LabError:
+                server.kill()
+
+    def _relay_sigterm(self, server: Child) -> None:
+        with contextlib.suppress(OSError, IndexError):
+            pending = int(Path(f"/proc/{server.pid}/status").read_text().split("ShdPnd:")[1].split()[0], 16)
+            if not pending & 1 << (signal.SIGTERM - 1):
+                return
+            if time.monotonic() - self._terminated_s.setdefault(server.pid, time.monotonic()) >= RELAY_AFTER_S:
+                self._terminated_s[server.pid] = float("inf")
+                server.interrupt()

@@ -1,0 +1,399 @@
+"""Runs inside a Python worker of `paramserver launch` before its script, and makes warm restarts possible.
+
+A worker records which libraries it imports. A standby runs the same command, imports those libraries, and waits here.
+When it is activated it returns, and the interpreter runs the script as usual. See docs/adr/0046-warm-restarts.md.
+
+Invariants: a standby executes no module of the user; the script and its subprocesses see neither this directory nor
+the launcher's variable. The worker may use another interpreter than the launcher, and the user's modules may shadow
+the standard library, so this file imports only modules that are built in or already loaded.
+"""
+
+import _thread
+import os
+import sys
+
+VARIABLE = "PARAMSERVER_HOOK"
+RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
+MESSAGE_BYTES = 1 << 16
+_PR_SET_PDEATHSIG, _SIGKILL = 1, 9
+_STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
+_bootstrap = sys.modules["_frozen_importlib"]
+
+# For each global random number generator: how to read its state, and how to seed it from the operating system.
+_GENERATORS = {
+    "random": (lambda module: module.getstate(), lambda module: module.seed()),
+    "numpy.random": (lambda module: _numpy_state(module), lambda module: module.seed()),
+    "torch": (lambda module: module.get_rng_state().tolist(), lambda module: module.default_generator.seed()),
+}
+
+
+class UserCode(BaseException):
+    """A library imports a module of the user in a standby. `except Exception` in the library does not catch it."""
+
+
+def _numpy_state(module) -> list:
+    state = module.get_state(legacy=False)
+    return [one.tolist() if hasattr(one, "tolist") else one for one in (*state.pop("state").values(), *state.values())]
+
+
+def _generator_state(name: str) -> object:
+    try:
+        return _GENERATORS[name][0](sys.modules[name])
+    except Exception:  # another module has this name
+        return None
+
+
+def _settings() -> dict:
+    """The process-wide settings that a library may read while it is imported, by their names in messages."""
+    found: dict = {**os.environ, "sys.argv": sys.argv[1:], "the working directory": os.stat(".")[1:3]}
+    torch, jax = sys.modules.get("torch"), sys.modules.get("jax")
+    found["the default dtype"] = str(getattr(torch, "get_default_dtype", lambda: "torch.float32")())
+    found["the default device"] = str(getattr(getattr(torch, "_GLOBAL_DEVICE_CONTEXT", None), "device_context", None))
+    found["jax_enable_x64"] = getattr(getattr(jax, "config", None), "jax_enable_x64", False)
+    return found
+
+
+def _has_cuda_context() -> bool:
+    if getattr(sys.modules.get("torch.cuda"), "_initialized", False):
+        return True
+    if not os.path.exists("/dev/nvidia-uvm"):
+        return False
+    with open("/proc/self/maps", "rb") as maps:
+        return b"/dev/nvidia-uvm" in maps.read()
+
+
+def _location(spec) -> str:
+    if spec is None:
+        return ""
+    return spec.origin if spec.has_location else next(iter(spec.submodule_search_locations or ()), "")
+
+
+def _is_installed(path: str) -> bool:
+    return "/site-packages/" in path or "/dist-packages/" in path
+
+
+def _is_standard(path: str) -> bool:
+    return not path or (path.startswith(_STANDARD_LIBRARY) and not _is_installed(path))
+
+
+class Imports:
+    """Observes the imports of the main thread, and appends those that a standby may repeat to the record."""
+
+    def __init__(self, record: str) -> None:
+        self.record = record
+        self.in_standby = False
+        self.initial_states: dict = {}
+        """The state of each generator when its module had been imported."""
+        self._owner = os.getpid(), _thread.get_ident()
+        self.path: list = []
+        """`sys.path` before the library that is being imported."""
+        self._packages: dict = {}
+        self._missing: set = set()
+        """Imports that failed. A training loop may try them again at every step."""
+        self._inside = self._stopped = False
+        self._user_module = self._main_file = ""
+        self._states: dict = {}
+        self._expected = _settings()
+        self._used: set = set()
+        """The generators that the script has seeded or drawn from."""
+        words = sys.orig_argv
+        self._program = words[len(words) - len(sys.argv)].removeprefix("-m") if sys.argv[0] == "-m" else ""
+        self._console_script = os.path.dirname(sys.argv[0]) == os.path.dirname(sys.executable)
+
+    def install(self) -> None:
+        load = _bootstrap._find_and_load
+
+        def find_and_load(name, import_):
+            if name in sys.modules or name in self._missing or self._owner != (os.getpid(), _thread.get_ident()):
+                return load(name, import_)
+            before = self._safely(self._begin, name)
+            try:
+                return load(name, import_)
+            finally:
+                self._safely(self._end, name, before)
+
+        # Warnings and tracebacks skip the frames of this file name.
+        find_and_load.__code__ = find_and_load.__code__.replace(co_filename=load.__code__.co_filename)
+        vars(_bootstrap)["_find_and_load"] = find_and_load
+
+    def start_recording(self) -> None:
+        self.in_standby = False
+        self._owner = os.getpid(), _thread.get_ident()
+        self._expected, self._states = _settings(), self.generator_states()
+        self._write("started")
+
+    def generator_states(self) -> dict:
+        return {name: _generator_state(name) for name in self.initial_states}
+
+    def _safely(self, observe, *arguments):
+        """An error of the hook, for example while the interpreter exits, must not change the result of an import."""
+        try:
+            return observe(*arguments)
+        except Exception:
+            if self.in_standby:
+                raise
+            self._stopped = True
+            return None
+
+    def _kind(self, name: str) -> str:
+        """Whether the module belongs to the "standard" library, another "library", or the "user"."""
+        package = name.partition(".")[0]
+        if package in self._packages:
+            return self._packages[package]
+        inside, self._inside = self._inside, True  # a finder may import modules
+        self._packages[package] = "standard"
+        try:
+            spec = getattr(sys.modules.get(package), "__spec__", None) or _bootstrap._find_spec(package, None)
+        except Exception:  # the import itself reports this
+            spec = None
+        finally:
+            self._inside = inside
+        if spec is None:
+            return self._packages.pop(package)
+        path = _location(spec)
+        if _is_standard(path):
+            return "standard"
+        if self._console_script and not self._program and not self.in_standby:
+            self._program = package
+        # A library may generate a module in a directory that it adds to the path, as some versions of PyTorch do.
+        generated = (self._inside or self.in_standby) and os.path.dirname(path) in set(sys.path) - set(self.path)
+        own = package == self._program.partition(".")[0] or not (_is_installed(path) or generated)
+        self._packages[package] = "user" if own and package != "paramserver" else "library"
+        return self._packages[package]
+
+    def _begin(self, name: str) -> "tuple | None":
+        """Returns the process's state if the script, and not a library, starts importing a library."""
+        kind = self._kind(name)
+        if kind == "user":
+            if self.in_standby:
+                raise UserCode(name)
+            self._user_module = name
+            return None
+        if self._inside or self._stopped or self.in_standby:
+            return None
+        self._inside, self._user_module, self.path = True, "", list(sys.path)
+        self._write("importing")
+        return kind, _settings(), self.generator_states(), _has_cuda_context()
+
+    def _end(self, name: str, before: "tuple | None") -> None:
+        module = sys.modules.get(name)
+        if name in _GENERATORS and module is not None:
+            self.initial_states.setdefault(name, _generator_state(name))
+        if self.in_standby:
+            return
+        path = _location(getattr(module, "__spec__", None))
+        if self._packages.get(name.partition(".")[0]) == "user":
+            self._watch(path)
+        if before is None:
+            return
+        try:
+            if (main := getattr(sys.modules["__main__"], "__file__", "")) != self._main_file:
+                self._main_file = main
+                self._watch(main)
+            obstacle = self._obstacle(*before[1:])
+            if module is None:
+                self._missing.add(name)
+            if module is None or (obstacle and before[0] == "standard"):
+                self._write("skipped")
+            elif obstacle:
+                self._stopped = True
+                self._write("stop", name, obstacle)
+            else:
+                self._watch(path)
+                self._write("import", name, path, sys.argv[0], sys.path[0] if sys.path else "")
+        finally:
+            self._inside = False
+
+    def _obstacle(self, settings: dict, states: dict, had_context: bool) -> str:
+        """Why the import that has just ended could have another result before the script; empty if it cannot."""
+        self._used |= {name for name in states if states[name] != self._states.get(name, self.initial_states[name])}
+        self._states = self.generator_states()
+        changed = sorted(key for key in {*settings, *self._expected} if settings.get(key) != self._expected.get(key))
+        if changed:
+            return f"the script changes {changed[0]} before this import"
+        self._expected = _settings()
+        if drawn := sorted(name for name in self._used if states[name] != self._states[name]):
+            return f"this import changes the random state of {drawn[0]} after the script has used it"
+        if self._user_module:
+            return f"it imports your module {self._user_module}"
+        return "it creates a CUDA context" if not had_context and _has_cuda_context() else ""
+
+    def _watch(self, path: str) -> None:
+        if os.path.isfile(path):
+            status = os.stat(path)
+            self._write("file", os.path.abspath(path), f"{status.st_mtime_ns} {status.st_size}")
+
+    def _write(self, *fields: str) -> None:
+        try:
+            with open(self.record, "ab", buffering=0) as file:
+                file.write(os.fsencode("\0".join(map(str, fields))) + b"\0\n")
+        except OSError:  # without the complete record, later imports could be repeated in another order
+            self._stopped = True
+
+
+class Standby:
+    """Imports the libraries that the launcher names, and waits until it becomes a worker or forks one."""
+
+    def __init__(self, imports: Imports, launcher: int, descriptor: int) -> None:
+        import _socket
+
+        self._imports, self._launcher = imports, launcher
+        self._control = _socket.socket(fileno=descriptor)
+        self._environment = dict(os.environ)
+        self._failed = self._read_restart_count = False
+        self._output = {stream: os.memfd_create("output") for stream in (1, 2)}
+        for stream, file in self._output.items():
+            os.dup2(file, stream)
+        self._descriptors = len(os.listdir("/proc/self/fd"))
+        imports.in_standby = True
+
+    def wait(self) -> None:
+        """Returns only in the process that must run the script."""
+        while True:
+            try:
+                message, rights, _, _ = self._control.recvmsg(MESSAGE_BYTES, 64)
+            except ConnectionResetError:  # the launcher has left a reply unread, but its last message is still queued
+                continue
+            if not message:
+                os._exit(0)
+            verb, *fields = os.fsdecode(message).split("\0")
+            if verb == "import":
+                problem = self._import(*fields)
+                self._failed |= bool(problem)
+                self._reply(f"failed\0{problem[:500]}" if problem else "imported")
+                continue
+            streams = list(memoryview(rights[0][2]).cast("i"))
+            if verb == "fork" and self._can_fork() and not self._fork():
+                for stream in streams:
+                    os.close(stream)
+                continue
+            if verb == "fork":
+                self._control.send(b"worker\0%d" % os.getpid())
+            self._become_worker(streams, *fields)
+            return
+
+    def _reply(self, message: str) -> None:
+        try:
+            self._control.send(os.fsencode(message))
+        except ConnectionError:  # the launcher has activated this process meanwhile
+            return
+
+    def _import(self, name: str, path: str, program: str, directory: str) -> str:
+        """Returns what went wrong. The interpreter has not set `sys.argv[0]` and `sys.path[0]` yet."""
+        environ = type(os.environ)
+        get, iterate = environ.__getitem__, environ.__iter__
+        listed: list = []
+
+        def noting_get(own, key):
+            if key == RESTART_COUNT and not (listed and listed.pop()):  # a copy of all variables does not count
+                self._read_restart_count = True
+            return get(own, key)
+
+        def noting_iterate(own):
+            listed[:] = [True]
+            return iterate(own)
+
+        added = directory not in sys.path
+        sys.path[:0] = [directory] * added
+        self._imports.path = list(sys.path)
+        sys.argv[0], program = program, sys.argv[0]
+        environ.__getitem__, environ.__iter__ = noting_get, noting_iterate  # type: ignore[method-assign]
+        try:
+            __import__(name)
+        except UserCode as error:
+            return f"it imports your module {error}"
+        except BaseException as error:
+            return f"importing it before the script raises {type(error).__name__}: {error}"
+        finally:
+            environ.__getitem__, environ.__iter__ = get, iterate  # type: ignore[method-assign]
+            sys.argv[0] = program
+            if added and directory in sys.path:
+                sys.path.remove(directory)
+        if _location(getattr(sys.modules.get(name), "__spec__", None)) != path:
+            return "the script changes where it is found"
+        return "it creates a CUDA context" if _has_cuda_context() else ""
+
+    def _can_fork(self) -> bool:
+        """Whether a copy of this process equals a process that has imported the libraries itself."""
+        if self._failed or self._read_restart_count or _thread._count():
+            return False
+        if self._imports.generator_states() != self._imports.initial_states:
+            return False
+        if len(os.listdir("/proc/self/fd")) > self._descriptors + 2:  # two have just been received
+            return False
+        if len(os.listdir("/proc/self/task")) > 1:  # OpenBLAS stops its threads before a fork, so try one
+            os.waitpid(os.fork() or os._exit(0), 0)
+        return len(os.listdir("/proc/self/task")) == 1
+
+    def _fork(self) -> bool:
+        """Create a child of the launcher, which adopts orphans. Returns whether this is the new process."""
+        import ctypes
+        import gc
+        import time
+
+        gc.freeze()  # otherwise the worker's first full collection would copy every page
+        if middle := os.fork():
+            os.waitpid(middle, 0)
+            return False
+        middle = os.getpid()
+        if os.fork():
+            os._exit(0)
+        os.setsid()
+        while os.getppid() == middle:
+            time.sleep(0.001)
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, _SIGKILL)
+        if os.getppid() != self._launcher:
+            os._exit(1)
+        for name, state in self._imports.initial_states.items():  # no library has seeded them
+            if state is not None:
+                _GENERATORS[name][1](sys.modules[name])
+        return True
+
+    def _become_worker(self, streams: list, restarts: str) -> None:
+        self._control.close()
+        for (stream, file), new in zip(self._output.items(), streams, strict=True):
+            os.dup2(new, stream)
+            os.close(new)
+            if not self._failed:
+                os.write(stream, os.pread(file, MESSAGE_BYTES, 0))  # what the libraries printed
+            os.close(file)
+        if self._failed:
+            os.execve(sys.executable, sys.orig_argv, {**self._environment, RESTART_COUNT: restarts})
+        os.environ[RESTART_COUNT] = restarts
+
+
+def _step_aside() -> None:
+    """Remove this directory from the path, and run the installation's own sitecustomize."""
+    directory, separator, rest = os.environ.pop("PYTHONPATH").partition(os.pathsep)
+    if separator:
+        os.environ["PYTHONPATH"] = rest
+    sys.path.remove(directory)
+    sys.path_importer_cache.pop(directory, None)
+    own = sys.modules.pop(__name__)
+    try:
+        __import__(__name__)
+    except ImportError as error:
+        sys.modules[__name__] = own
+        if error.name != __name__:
+            raise
+
+
+def _main() -> None:
+    launcher, control, record = os.environ.pop(VARIABLE).split(":", 2)
+    must_wait = bool(control)
+    try:
+        _step_aside()
+        if os.getppid() == int(launcher):  # otherwise a wrapper has started this interpreter, or the launcher is gone
+            imports = Imports(record)
+            imports.install()
+            if control:
+                Standby(imports, int(launcher), int(control)).wait()
+                must_wait = False
+            imports.start_recording()
+    finally:
+        if must_wait:  # the interpreter would run the script, even after an error
+            os._exit(70)
+
+
+if __name__ == "sitecustomize" and VARIABLE in os.environ:
+    _main()

@@ -1,0 +1,107 @@
+"""This machine's server and certificates under `paramserver launch --hosts ... --local-servers DIR`.
+
+Every file that belongs to one machine has its number in its name, so DIR may be on a shared file system.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from paramserver.cli import codes, flags
+from paramserver.cli.codes import CommandError, UsageProblems
+from paramserver.cli.launcher.children import Servers, shielded
+from paramserver.cli.launcher.job import Job
+from paramserver.cli.launcher.machines import Place
+from paramserver.cli.launcher.servers import STATE_FILE
+from paramserver.lab.processes import Child
+
+REPLICAS = 3
+_NOT_INHERITED = ("CONFIG", "JOIN", "REQUIRE_TLS")
+
+
+class HostServer:
+    """Locks this node rank's part of `directory` until `stack` closes, and puts the client certificate into the
+    environment. A machine that is not among the hosts runs no server.
+
+    Raises:
+        UsageProblems: The directory is in use, or holds a cluster for one machine.
+    """
+
+    def __init__(
+        self, directory: Path, place: Place, stack: ExitStack, say: Callable[[str], None], words: Sequence[str] = ()
+    ) -> None:
+        self.endpoints = ",".join(place.hosts)
+        self._place, self._say, self._directory = place, say, directory.absolute()
+        self._node = node = place.node_rank + 1
+        self._lock(stack)
+        address = place.hosts[place.node_rank] if node <= len(place.hosts) else None
+        members = ",".join(f"{number}={one}" for number, one in enumerate(place.hosts, 1))
+        command = shielded("paramserver", "server", "--node", str(node), "--members", members, *words)
+        command += ["--data-dir", str(self._directory / str(node))]
+        if place.secret is None:
+            command.append("--allow-remote")
+        else:
+            from paramserver.admin.certificates import from_secret
+
+            files = self._directory / f"certs-{node}"
+            from_secret(files, place.secret, address and address.rpartition(":")[0].strip("[]"))
+            for flag, name in zip(flags.TLS, ("ca.crt", "client.crt", "client.key"), strict=True):
+                os.environ[flag.environment] = str(files / name)
+            command += ["--require-tls", "--tls-cert", str(files / "node.crt"), "--tls-key", str(files / "node.key")]
+        unset = {f"PARAMSERVER_{name}": "" for name in _NOT_INHERITED}
+        self._server = Child(f"server {node}", command, self._directory / f"server-{node}.log", environment=unset)
+        self._children = Servers([self._server] if address else [], say)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Start the server, and stop it on exit. It becomes ready when the other machines have started theirs."""
+        try:
+            for server in self._children.running:
+                server.start()
+                address = self._place.hosts[self._place.node_rank]
+                self._say(f"{server.name} at {address}, process {server.pid}, log {server.log}")
+            if len(self._place.hosts) < REPLICAS:
+                self._say(f"warning: with fewer than {REPLICAS} --hosts, the job does not survive the loss of a server")
+            yield
+        finally:
+            self._children.stop()
+
+    def pids(self) -> set[int]:
+        return self._children.pids()
+
+    def check(self) -> None:
+        """Supervise the server while no job runs. Raises CommandError if it cannot start."""
+        if self._server.code in (codes.USAGE, codes.STORAGE) and "ready node=" not in self._server.output():
+            place, lines = self._place, self._server.last_words().splitlines()
+            cause = next((line for line in reversed(lines) if not line.startswith("hint: ")), "")
+            raise CommandError(
+                f"the server of node rank {place.node_rank} cannot start on {socket.gethostname()}: {cause}",
+                f"only {place.hosts[place.node_rank]} may have this node rank, and all machines need the same --hosts; "
+                f"see {self._server.log}",
+                code=self._server.code,
+            )
+        self._children.restart_exited(stopping=False)
+
+    def supervise(self, job: Job) -> None:
+        """The job continues if this server stays down, because the other machines may still have a majority."""
+        self._children.restart_exited(stopping=job.code is not None)
+
+    def _lock(self, stack: ExitStack) -> None:
+        called = f"--local-servers '{self._directory}' on {socket.gethostname()}"
+        if (self._directory / STATE_FILE).exists():
+            cause = f"{called}: it holds a cluster that was started without --hosts"
+            raise UsageProblems([cause], "name a new directory, and move the model with model save and model load")
+        file = stack.enter_context((self._directory / f"launcher-{self._node}.lock").open("a+"))
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            file.seek(0)
+            cause = f"{called}: node rank {self._place.node_rank} is in use by the launcher on {file.read(200)}"
+            raise UsageProblems([cause], "give each machine its own --node-rank; nothing was started") from None
+        file.truncate(0)
+        print(f"{socket.gethostname()} (process {os.getpid()})", end="", file=file, flush=True)

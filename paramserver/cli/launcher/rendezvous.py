@@ -1,0 +1,310 @@
+"""Lets the launchers of one job find each other on the servers. See docs/adr/0047-one-launcher-per-machine.md.
+
+Each launcher holds the lock `JOB.node-K`, under a client name that contains its host and flags. So the list of locks
+shows which machines are present, and whether they agree. If the launchers run the servers, they meet at the barrier
+`JOB.finished` before they stop them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from queue import Empty, SimpleQueue
+
+from paramserver.admin import status
+from paramserver.cli import codes
+from paramserver.cli.codes import CommandError
+from paramserver.cli.launcher.watchdog import statuses
+from paramserver.cli.text import escape
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.client import Client, connect
+from paramserver.worker.cluster.locks import list_locks
+from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, LockLost, ParameterServerError
+from paramserver.worker.locks import Lock
+
+LEASE_S = 4.0
+RENEWALS = 3
+"""A holder is alive if its lease grows this often. An election extends the lease of a dead holder too."""
+CALL_S = 3.0
+POLL_S, STAY_POLL_S = 0.2, 1.0
+REPORT_AFTER_S = 5.0
+"""Machines never start at the same moment, so a shorter absence at the start is not reported."""
+DEPARTURE_S = 3.0
+"""After the barrier, how long a server stays up so that the other launchers can release their locks."""
+RANK_LEASE_S = 15.0
+"""How long a replacement machine waits for the ranks of its predecessor. The servers' default lease is 10 s."""
+_TLS_PROBLEM = re.compile(r"\bCA\b|certificate|handshake")
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    servers: list[str]
+    colocated: bool
+    """The first launchers run the servers."""
+    nodes: int
+    node_rank: int
+    job_id: str
+    launcher: str
+    flags: str
+    timeout_s: float
+    ranks: int
+    """The number of ranks of the job's models."""
+    sessions: list[str]
+    """The session files of this machine's workers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    launcher: str
+    flags: str
+    token: int
+    lease_ms: int
+
+
+class Rendezvous:
+    def __init__(self, settings: Settings, say: Callable[[str], None]) -> None:
+        self._settings, self._say = settings, say
+        self._started_s = time.monotonic()
+        self._client: Client
+        self._lock: Lock
+        self._barrier, self._passed = f"{settings.job_id}.finished", 0
+        self._present: dict[int, Holder] = {}
+        self._absent: set[int] = set()
+        """The node ranks whose absence has been reported."""
+        self._reported: set[str] = set()
+
+    def join(self) -> None:
+        """Take the node rank, and check the flags against those of the earlier launchers. Raises CommandError."""
+        own = self._settings
+        while True:
+            try:
+                if not hasattr(self, "_client"):
+                    self._client = connect(own.servers, name=f"{own.launcher} with {own.flags}", timeout=CALL_S)
+                if not (hasattr(self, "_lock") and self._lock.held):
+                    self._acquire()
+                self._check_flags()
+                self._await_free_ranks()
+                break
+            except ParameterServerError as error:
+                self._explain_wait(error)
+                time.sleep(POLL_S)
+        self._started_s = time.monotonic()
+        self._say(f"node rank {own.node_rank} of {own.nodes} has joined job {own.job_id!r}")
+
+    def stay(self, orders: SimpleQueue[tuple[bool, float]]) -> tuple[bool, float]:
+        """Keep the node rank and report other machines until an order arrives. Raises CommandError."""
+        while True:
+            with contextlib.suppress(ParameterServerError):
+                self._look()
+            with contextlib.suppress(Empty):
+                return orders.get(timeout=STAY_POLL_S)
+
+    def leave(self, finished: bool, grace_s: float) -> None:
+        """If the workers have `finished`, wait for those of the other machines; otherwise wait at most `grace_s`."""
+        serves = self._settings.colocated
+        if finished and serves:
+            self._await_the_others()
+        end_s = time.monotonic() + (DEPARTURE_S if finished else grace_s)
+        with contextlib.suppress(LockLost):
+            self._lock.release()
+        while serves and time.monotonic() < end_s:
+            with contextlib.suppress(ParameterServerError):
+                if not self._holders():
+                    return
+            if not finished and not self._majority_is_up():
+                return
+            time.sleep(POLL_S)
+
+    # --- locks
+
+    def _holders(self) -> dict[int, Holder]:
+        calls, catalogue = self._client._calls, self._client._catalogue
+        found: pb.ListLocksResponse = calls.result(calls.start(list_locks(catalogue), CALL_S, "listing the machines"))
+        self._passed = max([0, *(one.passed_step for one in found.barriers if one.name == self._barrier)])
+        holders = {}
+        for lock in found.locks:
+            job_id, _, number = lock.name.rpartition(".node-")
+            if job_id == self._settings.job_id and number.isdecimal() and lock.queue:
+                launcher, _, flags = escape(lock.queue[0].client, 200).partition(" with ")
+                holders[int(number)] = Holder(launcher, flags, lock.queue[0].token, lock.queue[0].ends_in_ms)
+        return holders
+
+    def _is_alive(self, node_rank: int, holder: Holder) -> bool:
+        """Watch the holder until it has renewed its lease several times, or has lost the lock."""
+        renewals = 0
+        while renewals < RENEWALS:
+            time.sleep(POLL_S)
+            now = self._holders().get(node_rank)
+            if now is None or now.token != holder.token:
+                return False
+            renewals, holder = renewals + (now.lease_ms > holder.lease_ms), now
+        return True
+
+    def _acquire(self) -> None:
+        own = self._settings
+        while True:
+            holder = self._holders().get(own.node_rank)
+            if holder is not None and self._is_alive(own.node_rank, holder):
+                raise CommandError(
+                    f"node rank {own.node_rank} of job {own.job_id!r} is in use by the launcher on {holder.launcher}, "
+                    f"so the one on {own.launcher} cannot have it",
+                    "give each machine its own --node-rank, and each job its own --rdzv-id",
+                    code=codes.REFUSED,
+                )
+            lock = self._client.lock(f"{own.job_id}.node-{own.node_rank}", lease=LEASE_S, timeout=0)
+            try:
+                lock.acquire()
+            except DeadlineExceeded:
+                continue
+            except FailedPrecondition as error:
+                hint = "upgrade all servers; with an access token, choose a --rdzv-id that its --model pattern allows"
+                raise CommandError(f"cannot register this machine: {error.cause}", hint, code=codes.REFUSED) from None
+            self._lock = lock
+            return
+
+    def _check_flags(self) -> None:
+        own = self._settings
+        for node_rank, other in self._holders().items():
+            if other.flags != own.flags and other.token < self._lock.token and self._is_alive(node_rank, other):
+                with contextlib.suppress(LockLost):
+                    self._lock.release()
+                raise CommandError(
+                    f"the launcher on {own.launcher} has {own.flags}, but node rank {node_rank} on {other.launcher} "
+                    f"has {other.flags}",
+                    "pass the same values on every machine, and give each job its own --rdzv-id; no worker was started",
+                    code=codes.USAGE,
+                )
+
+    def _await_free_ranks(self) -> None:
+        """Workers without their predecessors' session files cannot open a model until the old leases have expired."""
+        own, end_s = self._settings, time.monotonic() + RANK_LEASE_S
+        count = own.ranks // own.nodes
+        ranks = [own.node_rank * count + local for local in range(count) if not os.path.exists(own.sessions[local])]
+        hosts = {one.launcher.partition(" ")[0] for rank, one in self._holders().items() if rank != own.node_rank}
+
+        def is_ours(model: pb.ModelState) -> bool:
+            trained_there = any(one.client.rpartition("-")[0] in hosts for one in model.ranks)
+            return len(model.ranks) == own.ranks and (own.colocated or trained_there)
+
+        while ranks and time.monotonic() < end_s:
+            models = [model for node in statuses(own.servers) for model in node.models if is_ours(model)]
+            if not any(model.ranks[rank].held for model in models for rank in ranks):
+                return
+            self._report(f"waiting until the leases of node rank {own.node_rank}'s previous workers have expired")
+            time.sleep(POLL_S)
+
+    def _look(self) -> None:
+        """Report the machines that have come or gone, and take the node rank again if its lease has expired."""
+        own = self._settings
+        if not self._lock.held:
+            with contextlib.suppress(LockLost):
+                self._lock.release()
+            self._acquire()
+        before, self._present = self._present, {}
+        for node_rank, holder in self._holders().items():
+            if holder.flags == own.flags:
+                self._present[node_rank] = holder
+            else:
+                self._report(f"node rank {node_rank} on {holder.launcher} has {holder.flags}, but we have {own.flags}")
+        for node_rank in set(range(own.nodes)) - {own.node_rank}:
+            if node_rank in self._present:
+                if node_rank in self._absent:
+                    self._absent.remove(node_rank)
+                    self._say(f"node rank {node_rank} has joined from {self._present[node_rank].launcher}")
+            elif node_rank in before:
+                self._absent.add(node_rank)
+                self._say(
+                    f"node rank {node_rank} on {before[node_rank].launcher} has left; unless it has finished, run the "
+                    "same command there or on a replacement machine"
+                )
+            elif node_rank not in self._absent and time.monotonic() - self._started_s > REPORT_AFTER_S:
+                self._absent.add(node_rank)
+                self._say(f"waiting for {self._called(node_rank)}: its launcher has not started")
+
+    def _await_the_others(self) -> None:
+        own, step, complete_s, told = self._settings, None, time.monotonic(), False
+        while True:
+            with contextlib.suppress(ParameterServerError):
+                if step is None:  # the barrier cannot pass without this launcher, so all launchers read the same step
+                    self._holders()
+                    step = self._passed + 1
+                with contextlib.suppress(DeadlineExceeded):
+                    self._client.barrier(self._barrier, parties=own.nodes, step=step, timeout=REPORT_AFTER_S)
+                    return
+                if not told:
+                    told = True
+                    self._say("this machine's workers have finished; its server runs until the others have too")
+                self._look()
+                if self._passed >= step:
+                    return
+                if len(self._present) == own.nodes:
+                    complete_s = time.monotonic()
+            if not self._majority_is_up() and time.monotonic() - complete_s > 3 * REPORT_AFTER_S:
+                self._say("a majority of the servers is down, so this machine no longer waits for the others")
+                return
+            if time.monotonic() - complete_s > own.timeout_s:
+                missing = ", ".join(self._called(one) for one in range(own.nodes) if one not in self._present)
+                self._say(f"warning: stopping after --join-timeout {own.timeout_s:g} s without {missing or 'servers'}")
+                return
+            time.sleep(POLL_S)
+
+    # --- explaining a wait
+
+    def _called(self, node_rank: int) -> str:
+        own = self._settings
+        known = own.colocated and node_rank < len(own.servers)
+        return f"node rank {node_rank}" + (f" at {own.servers[node_rank]}" if known else "")
+
+    def _report(self, line: str) -> None:
+        if line not in self._reported:
+            self._reported.add(line)
+            self._say(line)
+
+    def _majority_is_up(self) -> bool:
+        return len(status.reached(status.ask_all(self._settings.servers))) > len(self._settings.servers) // 2
+
+    def _explain_wait(self, error: ParameterServerError) -> None:
+        """Report why the servers are not ready. Raises CommandError if this machine should give up."""
+        own, waited_s = self._settings, time.monotonic() - self._started_s
+        problems, mismatches = self._host_problems() if own.colocated else ({}, set())
+        for node_rank, problem in problems.items():
+            if node_rank in mismatches or waited_s > REPORT_AFTER_S:
+                self._report(f"waiting for {self._called(node_rank)}: {problem}")
+        if not problems and waited_s > REPORT_AFTER_S and not self._reported:
+            self._report(f"waiting for the servers: {error.cause}")
+        outvoted = len(mismatches) > len(own.servers) // 2
+        if outvoted or waited_s > own.timeout_s:
+            causes = "; ".join(f"{self._called(one)}: {problem}" for one, problem in problems.items()) or error.cause
+            within = "" if outvoted else f" in {own.timeout_s:g} s"
+            raise CommandError(
+                f"the launcher on {own.launcher} could not join{within}: {causes}",
+                "run the same command with the same secret on every machine; no worker was started here",
+                code=codes.USAGE if outvoted else codes.UNREACHABLE,
+            )
+
+    def _host_problems(self) -> tuple[dict[int, str], set[int]]:
+        """What is wrong with each host's server, and the hosts whose settings differ from this machine's."""
+        answers = dict(enumerate(status.ask_all(self._settings.servers)))
+        cluster = getattr(answers.get(self._settings.node_rank), "cluster", None)
+        problems, mismatches = {}, set()
+        for node_rank, answer in answers.items():
+            if isinstance(answer, status.NodeSnapshot):
+                if cluster is None or answer.cluster == cluster:
+                    continue
+                problems[node_rank] = "it belongs to another cluster, because its --hosts or its directory differ"
+            elif node_rank == self._settings.node_rank:
+                problems[node_rank] = f"this machine's server does not respond yet ({answer.cause})"
+                continue
+            elif "plain text" in answer.cause or "uses TLS" in answer.cause:
+                problems[node_rank] = "only one of the two machines has --no-tls"
+            elif _TLS_PROBLEM.search(answer.cause):
+                problems[node_rank] = f"its secret differs from this machine's ({answer.cause})"
+            else:
+                problems[node_rank] = f"its launcher has not started or is unreachable ({answer.cause})"
+                continue
+            mismatches.add(node_rank)
+        return problems, mismatches

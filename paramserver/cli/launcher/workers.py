@@ -1,0 +1,135 @@
+"""One run of one worker: its process, its output, and how it ended."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import BinaryIO
+
+from paramserver.cli.launcher.lines import Lines
+
+READ_BYTES = 1 << 16
+DRAIN_BYTES = 1 << 20
+"""The limit on what is read from the pipe of a worker that has ended. It is more than a pipe holds."""
+_PR_SET_PDEATHSIG = 1
+libc = ctypes.CDLL(None)
+
+Streams = tuple[int, int]
+"""The descriptors that become a process's standard output and error."""
+
+
+class Process:
+    """A child of the launcher that leads its own session. `popen` is None if the launcher adopted it."""
+
+    def __init__(self, pid: int, popen: subprocess.Popen[bytes] | None = None) -> None:
+        self.pid = pid
+        self._popen = popen
+        self._reaped = False
+
+    def code(self) -> int | None:
+        """The exit status, negative for a signal. The process is not reaped, so its id is not reused yet."""
+        found = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if found is None:
+            return None
+        return found.si_status if found.si_code == os.CLD_EXITED else -found.si_status
+
+    def signal(self, number: int) -> None:
+        """Signal its process group."""
+        if not self._reaped:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.pid, number)
+
+    def kill(self) -> None:
+        """Kill its process group, and reap it."""
+        if self._reaped:
+            return
+        self.signal(signal.SIGKILL)
+        self._reaped = True
+        if self._popen is None:
+            os.waitpid(self.pid, 0)
+        else:
+            self._popen.wait()
+
+
+def spawn(command: Sequence[str], environment: Mapping[str, str], streams: Streams, *keep: int) -> Process:
+    """Start a process that the kernel kills when the launcher exits. Call this on the main thread."""
+    parent = os.getpid()
+
+    def tie() -> None:
+        # This runs in the child before it executes the command. It is safe because the launcher has only one thread.
+        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(1)
+
+    popen = subprocess.Popen(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=streams[0],
+        stderr=streams[1],
+        env=environment,
+        start_new_session=True,  # the launcher receives Ctrl-C and forwards it
+        preexec_fn=tie,
+        pass_fds=keep,
+    )
+    return Process(popen.pid, popen)
+
+
+class Worker:
+    """`start` creates the process. Its output goes to `log`, or with the rank as a prefix to the two `outputs`."""
+
+    def __init__(
+        self, rank: int, start: Callable[[Streams], Process], log: Path | None, outputs: Sequence[BinaryIO]
+    ) -> None:
+        self.rank = rank
+        self.started_s = time.monotonic()
+        self.code: int | None = None
+        """Set when the process has exited. Its descendants may still be running."""
+        self.kill_at_s: float | None = None
+        self.asked_to_stop = self.killed = False
+        self.warned_s: float | None = None
+        """When a preemption warning was last forwarded."""
+        self.pipes: dict[int, Lines] = {}
+        with contextlib.ExitStack() as stack:
+            streams = []
+            for output in outputs:
+                if log is None:
+                    read, write = os.pipe()
+                    os.set_blocking(read, False)
+                    self.pipes[read] = Lines(f"[{rank}] ".encode(), output)
+                else:
+                    write = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
+                stack.callback(os.close, write)
+                streams.append(write)
+            self.process = start((streams[0], streams[1]))
+
+    def forward(self, pipe: int) -> int:
+        """Forward what is in the pipe now. Returns the number of bytes, which is 0 at the end of the pipe."""
+        data = os.read(pipe, READ_BYTES)
+        self.pipes[pipe].feed(data)
+        return len(data)
+
+    def close(self) -> None:
+        """Forward what is still in the pipes."""
+        for pipe, lines in self.pipes.items():
+            left = DRAIN_BYTES
+            with contextlib.suppress(BlockingIOError):
+                while left > 0 and (got := self.forward(pipe)):
+                    left -= got
+            lines.end()
+            os.close(pipe)
+
+
+def how_it_ended(code: int) -> str:
+    """Describe an exit status, which is negative for a signal."""
+    if code >= 0:
+        return f"exited with code {code}"
+    try:
+        return f"was killed by {signal.Signals(-code).name}"
+    except ValueError:
+        return f"was killed by signal {-code}"

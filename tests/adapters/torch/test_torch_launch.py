@@ -1,0 +1,96 @@
+"""Warm restarts and process groups of `paramserver launch`, with real PyTorch."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+
+import pytest
+
+from paramserver.lab.cluster import Cluster
+from tests.unit.cli.launchers import ROOT, Launcher
+
+pytestmark = pytest.mark.timeout(300)
+
+TRAIN = """
+import hashlib, os, sys, time
+import torch
+import seeds
+from paramserver.torch import DistributedOptimizer
+
+with open(f"runs-{sys.argv[1]}", "a") as runs:
+    runs.write("x")
+group = "MASTER_ADDR" in os.environ
+net = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.3), torch.nn.Linear(16, 1))
+data = torch.randn(32, 8)  # not tracked: it is right only if the restarted process starts from the same random state
+if group:
+    torch.distributed.init_process_group("gloo")
+    net = torch.nn.parallel.DistributedDataParallel(net)
+with DistributedOptimizer(torch.optim.AdamW(net.parameters()), net, name=sys.argv[1]) as optimizer:
+    optimizer.track()
+    for step in optimizer.model.steps(6):
+        print("step", step, os.getpid())
+        while os.path.exists(f"hold-{step}"):
+            time.sleep(0.02)
+        optimizer.zero_grad()
+        net(data).square().mean().backward()
+        optimizer.step()
+print("final", hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in net.parameters())).hexdigest())
+os._exit(0)
+"""
+SEEDS_AT_IMPORT = "import os, torch\ntorch.manual_seed(int(os.environ['RANK']))"
+SEEDS_IN_THE_SCRIPT = "import os, torch\ntorch.manual_seed(int(os.environ['RANK']) + 7 * int(os.environ['GROUP_RANK']))"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as running:
+        yield running
+
+
+def launch(directory, cluster, name, *flags):
+    (directory / "train.py").write_text(TRAIN)
+    environment = {
+        "PYTHONPATH": f"{directory}/site-packages:{ROOT}",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "OMP_NUM_THREADS": "1",
+    }
+    words = ("--servers", cluster.endpoints, *flags, "--", sys.executable, "train.py", name)
+    return Launcher(directory, *words, **environment)
+
+
+def test_a_warm_restart_gives_the_weights_of_a_run_without_faults(tmp_path, cluster):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/seeds.py").write_text(SEEDS_AT_IMPORT)
+    with launch(tmp_path, cluster, "calm", "--cold-restarts") as launcher:
+        expected = launcher.expect(r"final (\w+)")
+    (tmp_path / "hold-3").touch()
+    with launch(tmp_path, cluster, "killed") as launcher:
+        pid = launcher.expect(r"step 3 (\d+)")
+        launcher.expect("has a standby")
+        assert (tmp_path / "runs-killed").read_text() == "x"
+        os.kill(int(pid), signal.SIGKILL)
+        launcher.expect(r"restart 1 of 3, process \d+ \(warm\)")
+        (tmp_path / "hold-3").unlink()
+        assert launcher.expect(r"final (\w+)") == expected
+    assert "cold" not in launcher.output
+
+
+def test_only_the_process_group_of_the_failed_worker_restarts(tmp_path, cluster):
+    (tmp_path / "seeds.py").write_text(SEEDS_IN_THE_SCRIPT)
+    (tmp_path / "hold-3").touch()
+    flags = ("groups", "--process-group", "--nnodes", 2, "--node-rank")
+    with (
+        launch(tmp_path, cluster, *flags, 0, "-n", 2) as first,
+        launch(tmp_path, cluster, *flags, 1, "-n", 2) as second,
+    ):
+        os.kill(int(second.expect(r"\[3\] step 3 (\d+)")), signal.SIGKILL)
+        second.expect(r"rank 3 was killed by SIGKILL .* restart 1 of 3.*the process group is now processes \d+, \d+")
+        (tmp_path / "hold-3").unlink()
+        assert (first.wait(), second.wait()) == (0, 0)
+    digests = re.findall(r"final (\w+)", first.output + second.output)
+    assert (len(digests), len(set(digests))) == (4, 1)
+    assert (tmp_path / "runs-groups").read_text() == "x" * 6
+    assert "restart 1" not in first.output

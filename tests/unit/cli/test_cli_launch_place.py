@@ -1,0 +1,98 @@
+"""A launcher's place in a job on several machines, from flags, Slurm and Kubernetes, and the shared secret."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+
+from paramserver.admin.certificates import from_secret
+from paramserver.cli import launch
+from paramserver.cli.entry import run
+from paramserver.cli.launcher import machines
+from paramserver.cli.launcher.plan import JobPlan
+
+SERVERS = ("--servers", "127.0.0.1:7001")
+HOSTS = ("--local-servers", "unused", "--hosts", "127.0.0.1\n127.0.0.2:7200 [::1]")
+SRUN = {"SLURM_STEP_NUM_NODES": "4", "SLURM_STEP_NUM_TASKS": "4", "SLURM_NODEID": "2"}
+
+
+@pytest.fixture
+def read(monkeypatch):
+    """Returns the place and the problems without starting anything."""
+
+    def read(*words, **environment):
+        found = []
+        monkeypatch.setattr(os, "environ", environment)
+        monkeypatch.setattr(launch, "run", lambda values, said: found.extend((machines.read(values, said), said)) or 0)
+        run(["launch", *words, "--", "true"])
+        assert machines.SECRET not in environment
+        return found
+
+    return read
+
+
+@pytest.mark.parametrize(
+    ("words", "environment", "expected"),
+    [
+        (("--nnodes", "4", "--node-rank", "3", "-n", "8", *SERVERS), SRUN, (4, 3, 8)),
+        (SERVERS, SRUN, (4, 2, 1)),
+        (("--nnodes", "1", *SERVERS), SRUN, (1, 0, 1)),
+        (("--local-servers", "unused"), SRUN, (1, 0, 1)),
+        (SERVERS, {"SLURM_NNODES": "4", "SLURM_NODEID": "0"}, (1, 0, 1)),
+        (SERVERS, SRUN | {"SLURM_STEP_NUM_TASKS": "8"}, (1, 0, 1)),
+        (SERVERS, {"JOB_COMPLETION_INDEX": "2"}, (1, 0, 1)),
+        (SERVERS, {"PET_NNODES": "2", "PET_NODE_RANK": "1", "PET_NPROC_PER_NODE": "8"}, (2, 1, 8)),
+        (HOSTS, {"JOB_COMPLETION_INDEX": "2", "PARAMSERVER_SECRET": "x" * 16}, (3, 2, 1)),
+        (("--nnodes", "64", "--node-rank", "0", "-n", "8", "--process-group", *SERVERS), {}, (64, 0, 8)),
+    ],
+)
+def test_the_place_comes_from_flags_or_the_scheduler(read, words, environment, expected):
+    place, problems = read(*words, **environment)
+    assert (place[:3], problems) == (expected, [])
+    assert place.hosts in ((), ("127.0.0.1:7101", "127.0.0.2:7200", "[::1]:7101"))
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        (("--nnodes", "2", *SERVERS), "--node-rank is missing"),
+        (("--nnodes", "2", "--node-rank", "2", *SERVERS), "is not below --nnodes 2"),
+        (("--nnodes", "9", "--node-rank", "0", "-n", "8", *SERVERS), "exceed the limit of 64 ranks"),
+        (("--nnodes", "2", "--node-rank", "0", "--local-servers", "unused"), "needs --hosts"),
+        (("--hosts", "127.0.0.1", "--no-tls", *SERVERS), "--hosts needs --local-servers"),
+        (("--hosts", "gpu[1-4]", *SERVERS), "scontrol show hostnames"),
+        (("--no-tls", *SERVERS), "--no-tls needs --hosts"),
+        ((*HOSTS, "--node-rank", "0", "--nnodes", "2", "--no-tls"), "--hosts lists 3 hosts, but --nnodes is 2"),
+        ((*HOSTS, "--node-rank", "0"), "--hosts needs the same secret on every machine"),
+        ((*HOSTS, "--node-rank", "0", "--secret-file", "/dev/null"), "expected 16 to 4096 bytes"),
+        ((*HOSTS, "--node-rank", "0", "--secret-file", "missing"), "No such file"),
+    ],
+)
+def test_bad_input(read, words, problem):
+    (found,) = read(*words)[1]
+    assert problem in found
+
+
+def test_a_process_group_is_one_rank_of_the_model():
+    found = JobPlan(("x",), 8, "", Path("/s"), 3, 1, nodes=4, node_rank=2, master_port=29500).environment(5, 0, {})
+    names = ("RANK", "WORLD_SIZE", "PARAMSERVER_RANK", "PARAMSERVER_RANKS", "MASTER_ADDR", "MASTER_PORT")
+    assert [found[name] for name in names] == ["5", "8", "2", "4", "127.0.0.1", "29500"]
+
+
+def test_only_machines_with_the_same_secret_trust_each_other(tmp_path):
+    def certificate(machine, name):
+        return x509.load_pem_x509_certificate((tmp_path / machine / f"{name}.crt").read_bytes())
+
+    for machine, secret in (("a", b"one"), ("b", b"one"), ("c", b"two")):
+        from_secret(tmp_path / machine, secret, machine)
+    certificate("a", "node").verify_directly_issued_by(certificate("b", "ca"))
+    with pytest.raises(InvalidSignature):
+        certificate("c", "client").verify_directly_issued_by(certificate("b", "ca"))
+    assert {path.name: path.stat().st_mode & 0o77 for path in tmp_path.glob("a/*.key")} == {
+        "client.key": 0,
+        "node.key": 0,
+    }

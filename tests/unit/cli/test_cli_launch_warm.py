@@ -1,0 +1,200 @@
+"""Warm restarts: a restarted worker sees what it would see after a cold restart, and no user code runs early."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import sys
+
+import pytest
+
+from paramserver.cli.launcher import standby
+from paramserver.lab.cluster import wait_for
+from tests.unit.cli.launchers import NO_SERVERS, ROOT, Launcher, runs
+
+STANDBY = r"rank 0 has a standby for warm restarts, process (\d+)"
+REPORT = """
+import json, os, signal
+open(f"imported-{os.getppid()}-{os.environ['TORCHELASTIC_RESTART_COUNT']}", "w").close()
+print("report", os.getpid(), json.dumps(found))
+signal.pause()
+"""
+WITHOUT_DELAY = """
+import os
+from paramserver.cli.launcher import job, standby
+tend, standby.QUIET_S, job.TICK_S = standby.Starter.tend, 0, 0.01
+standby.Starter.tend = lambda one: os.path.exists(f"imported-{os.getpid()}-{one.restarts}") and tend(one)
+"""
+"""Starts a standby as soon as the worker has finished its imports, instead of after a quiet second."""
+
+
+def launch(directory, script, *flags, libraries=None, modules=None, command=("train.py",)):
+    installed = directory / "site-packages"
+    installed.mkdir(exist_ok=True)
+    for place, files in ((installed, libraries), (directory, {"train": script + REPORT, **(modules or {})})):
+        for name, text in (files or {}).items():
+            (place / f"{name}.py").write_text(text)
+    words = (*NO_SERVERS, "--session-dir", "sessions", "--grace", 0, "--max-restarts", 9, *flags, "--", sys.executable)
+    environment = {"PYTHONPATH": f"{installed}:{ROOT}", "OMP_NUM_THREADS": "1"}
+    return Launcher(directory, *words, *command, patch=WITHOUT_DELAY, **environment)
+
+
+def report(launcher, number):
+    pid, found = launcher.expect(r"^\[0\] report (\d+) (.*)", number)
+    return int(pid), json.loads(found)
+
+
+def restarted(launcher, count, standbys=()):
+    """The reports of the first run and `count` restarts. `standbys`: how many must have been ready before each kill."""
+    for number in range(1, count + 1):
+        pid, _ = report(launcher, number)
+        if standbys:
+            launcher.expect(STANDBY, standbys[number - 1])
+        os.kill(pid, signal.SIGKILL)
+    found = [report(launcher, number)[1] for number in range(1, count + 2)]
+    assert launcher.expect(rf"restart {count} of 9, process \d+(.*)") == (" (warm)" if standbys else "")
+    return found
+
+
+def both(directory, script, count, standbys, **files):
+    """Assert that warm and cold restarts give the same reports. Returns them, and the warm launcher's output."""
+    with launch(directory, script, "--cold-restarts", **files) as launcher:
+        cold = restarted(launcher, count)
+    with launch(directory, script, **files) as launcher:
+        assert restarted(launcher, count, standbys) == cold
+    return cold, launcher.output
+
+
+@pytest.mark.parametrize("command", [("train.py", "--epochs", "3"), ("-m", "train", "x")], ids=["script", "module"])
+def test_a_forked_worker_sees_the_same_process_as_a_cold_one(tmp_path, command):
+    library = (
+        "import os, sys\nRANK, ARGV = os.environ['RANK'], list(sys.argv)\n"
+        "print('banner')\nopen('imports', 'a').write('x')\n"
+    )
+    script = """
+import os, signal, sys, traceback, library, helper
+open("runs", "a").write("x")
+found = [library.RANK, library.ARGV, sys.argv, sys.orig_argv, sys.path, __name__, __file__, os.getcwd()]
+found += [{name: value for name, value in os.environ.items() if name != "PARAMSERVER_LAUNCH"}]
+found += [len(traceback.extract_stack()), sorted(os.listdir("/proc/self/fd")), os.getsid(0) == os.getpid()]
+found += [[str(signal.getsignal(one)) for one in range(1, 32)], list(signal.pthread_sigmask(signal.SIG_BLOCK, ()))]
+found += [sys.stdout.seekable(), sys.stdin.read()]
+"""
+    modules = {"helper": "open('helper-runs', 'a').write('x')\nimport decimal"}
+    cold, output = both(tmp_path, script, 2, (1, 1), libraries={"library": library}, modules=modules, command=command)
+    assert [one[8]["TORCHELASTIC_RESTART_COUNT"] for one in cold] == ["0", "1", "2"]
+    assert "PARAMSERVER_HOOK" not in cold[0][8]
+    assert output.count("[0] banner") == 3
+    assert (tmp_path / "runs").read_text() == (tmp_path / "helper-runs").read_text() == "x" * 6
+    assert (tmp_path / "imports").read_text() == "x" * (3 + 2), "only the first worker and the standby import it"
+
+
+@pytest.mark.parametrize(
+    ("library", "value"),
+    [
+        ("import random, numpy.random as r; random.seed(1); r.seed(2)", "[one.random.random(), one.r.rand()]"),
+        ("import os; COUNT = os.environ['TORCHELASTIC_RESTART_COUNT']", "one.COUNT"),
+        ("import threading as t; T = t.Thread(target=t.Event().wait, daemon=True); T.start()", "one.T.is_alive()"),
+        ("FILE = open(__file__, 'rb', buffering=0)", "one.FILE.read(4).decode()"),
+    ],
+    ids=["seeds", "restart count", "thread", "open file"],
+)
+def test_a_standby_that_a_fork_would_change_is_used_once(tmp_path, library, value):
+    both(tmp_path, f"import one\nfound = {value}", 2, (1, 2), libraries={"one": library})
+
+
+def test_unseeded_generators_differ_in_every_fork(tmp_path):
+    with launch(tmp_path, "import random, numpy.random\nfound = [random.random(), numpy.random.rand()]") as launcher:
+        assert len({value for found in restarted(launcher, 2, (1, 1)) for value in found}) == 6
+
+
+@pytest.mark.parametrize(
+    ("script", "library", "cause"),
+    [
+        ("import os; os.environ['MODE'] = 'a'", "import os; X = os.environ.get('MODE')", "the script changes MODE"),
+        ("import random; random.seed(1)", "import random; random.seed(2); X = 0", "changes the random state of random"),
+        ("", "import helper; X = helper.X", "it imports your module helper"),
+        ("X = 5", "from __main__ import X", "importing it before the script raises ImportError"),
+        ("import sys; sys.argv.append('x')", "import sys; X = sys.argv[1:]", "the script changes sys.argv"),
+    ],
+    ids=["environment", "seed", "user module", "failure", "arguments"],
+)
+def test_an_import_that_depends_on_the_script_stays_in_its_place(tmp_path, script, library, cause):
+    script += "\nimport one, random\nfound = [one.X, one.X == 0 and random.random()]"
+    modules = {"helper": "open('helper-runs', 'a').write('x')\nX = 3"}
+    _, output = both(tmp_path, script, 1, (1,), libraries={"one": library}, modules=modules)
+    assert len(re.findall(f"restarts import one and later libraries cold, because .*{cause}", output)) == 1
+    assert "helper" not in library or (tmp_path / "helper-runs").read_text() == "xxxx"
+
+
+def test_a_standby_imports_nothing_that_creates_a_cuda_context(tmp_path):
+    """The mock has the flag that PyTorch sets when it initializes CUDA."""
+    library = "import sys, types\nsys.modules['torch.cuda'] = types.SimpleNamespace(_initialized=True)\n"
+    library += "open('contexts', 'a').write('x')"
+    with launch(tmp_path, "import one\nfound = 0", libraries={"one": library}) as launcher:
+        launcher.expect(STANDBY)
+    assert "because it creates a CUDA context" in launcher.output
+    assert (tmp_path / "contexts").read_text() == "x"
+
+
+@pytest.mark.parametrize("edited", ["train.py", "helper.py", "site-packages/one.py"])
+def test_edited_code_restarts_cold_with_a_warning(tmp_path, edited):
+    files = {"libraries": {"one": "X = 1"}, "modules": {"helper": "X = 1"}}
+    with launch(tmp_path, "import one, helper\nX = 1\nfound = X + one.X + helper.X", **files) as launcher:
+        pid, _ = report(launcher, 1)
+        old = launcher.expect(STANDBY)
+        (tmp_path / edited).write_text((tmp_path / edited).read_text().replace("X = 1", "X = 10"))
+        os.kill(pid, signal.SIGKILL)
+        assert report(launcher, 2)[1] == 12
+        launcher.expect(rf"{edited} changed on \S+ while rank 0 ran: restart 1 of this rank is cold")
+        assert not runs(old)
+
+
+def test_a_standby_that_dies_is_replaced_and_costs_no_restart(tmp_path):
+    with launch(tmp_path, "found = 0") as launcher:
+        os.kill(int(launcher.expect(STANDBY)), signal.SIGKILL)
+        launcher.expect(r"the standby of rank 0 on \S+ \(process \d+\) was killed by SIGKILL: starting another")
+        restarted(launcher, 1, (2,))
+        second, worker = launcher.expect(STANDBY, 2), report(launcher, 2)[0]
+        launcher.process.terminate()
+        assert launcher.wait() == 143
+        assert not runs(second)
+        assert not runs(worker)
+
+
+def test_a_standby_that_is_still_importing_becomes_the_worker(tmp_path):
+    library = """
+import os, time
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
+    open("importing", "w").write(str(os.getpid()))
+    while not os.path.exists("continue"):
+        time.sleep(0.01)
+"""
+    with launch(tmp_path, "import one\nfound = 0", libraries={"one": library}) as launcher:
+        wait_for((tmp_path / "importing").exists, "the standby's import", 60)
+        os.kill(report(launcher, 1)[0], signal.SIGKILL)
+        launcher.expect(r"restart 1 of 9, process \d+ \(warm\)")
+        (tmp_path / "continue").touch()
+        assert report(launcher, 2)[0] == int((tmp_path / "importing").read_text())
+
+
+def test_the_installations_own_sitecustomize_still_runs(tmp_path):
+    with launch(tmp_path, "import sitecustomize\nfound = sitecustomize.X", libraries={"sitecustomize": "X = 7"}) as one:
+        assert restarted(one, 1, (1,)) == [7, 7]
+
+
+def test_a_shell_script_restarts_cold_and_this_is_reported_once(tmp_path):
+    with Launcher(tmp_path, *NO_SERVERS, "--", "sh", "-c", "echo hook=$PARAMSERVER_HOOK; exit 3") as launcher:
+        assert launcher.wait() == 3
+    assert launcher.output.count("restarts are cold: sh is not a Python program") == 1
+    assert launcher.output.count("[0] hook=\n") == 4
+
+
+def test_which_commands_can_restart_warm(tmp_path):
+    for name, first in (("tool", "#!/usr/bin/env python3"), ("isolated", "#!/usr/bin/python3 -I"), ("sh", "#!/bin/sh")):
+        (tmp_path / name).write_text(f"{first}\n")
+    warm = [("python3.12", "-u", "a.py", "-I"), ("python", "-m", "a", "-S"), (str(tmp_path / "tool"), "-E")]
+    cold = [("python", "-uI", "a.py"), (str(tmp_path / "isolated"),), (str(tmp_path / "sh"),), ("true",)]
+    assert [bool(standby.obstacle(command)) for command in warm + cold] == [False] * 3 + [True] * 4
