@@ -68,7 +68,7 @@ def slurm() -> Iterator[Daemons]:
 
 class Job:
     def __init__(self, slurm: Daemons, data: Path, *command: str, nodes: str = "n[1-3]", **environment: str) -> None:
-        self._slurm = slurm
+        self._slurm, self._data = slurm, data
         flags = ("--parsable", f"--nodelist={nodes}")
         script = str(DEPLOY / "slurm" / "train.sbatch")
         self.id = slurm.run("sbatch", *flags, script, *command, DATA=str(data), **SETTINGS, **environment).strip()
@@ -87,7 +87,8 @@ class Job:
         return wait_for(state, "the job to end", 240, 0.5)
 
     def assert_clean_stop(self) -> None:
-        assert self.output().count("INFO paramserver: stopped") == 3, self.output()
+        logs = [(self._data / f"server-{node}.log").read_text() for node in (1, 2, 3)]
+        assert all(log.endswith("INFO paramserver: stopped\n") for log in logs), (self.output(), logs)
 
 
 def test_default_job_starts_six_workers_with_local_ranks(slurm: Daemons, tmp_path: Path) -> None:
@@ -95,21 +96,21 @@ def test_default_job_starts_six_workers_with_local_ranks(slurm: Daemons, tmp_pat
     job = Job(slurm, tmp_path, "sh", "-c", report)
     assert job.ended() == "COMPLETED", job.output()
     expected = [f"worker n{rank // 2 + 1} {rank}/6 {rank % 2}/2" for rank in range(6)]
-    assert sorted(re.findall(r"^worker .*", job.output(), re.MULTILINE)) == expected
+    assert sorted(re.findall(r"^\[\d\] (worker .*)", job.output(), re.MULTILINE)) == expected
     job.assert_clean_stop()
 
 
 def test_a_cancelled_run_resumes_on_other_machines(slurm: Daemons, tmp_path: Path) -> None:
     settings = {"WORKERS": "1", "PARAMSERVER_DURABILITY": "replicated"}
     first = Job(slurm, tmp_path, "sh", "-c", "paramserver worker --steps 5 && echo paused && sleep 600", **settings)
-    wait_for(lambda: first.output().count("paused") == 3, "five steps", 240, 0.5)
+    wait_for(lambda: first.output().count("] paused") == 3, "five steps", 240, 0.5)
     slurm.run("scancel", first.id)
     assert first.ended() == "CANCELLED"
     first.assert_clean_stop()
 
     second = Job(slurm, tmp_path, "paramserver", "worker", "--steps", "10", "--json", nodes="n[2-4]", **settings)
     assert second.ended() == "COMPLETED", second.output()
-    results = [json.loads(line) for line in second.output().splitlines() if line.startswith("{")]
+    results = [json.loads(line) for line in re.findall(r"^\[\d\] (\{.*)", second.output(), re.MULTILINE)]
     assert [one["first_step"] for one in results] == [5] * 3, results
     second.assert_clean_stop()
 

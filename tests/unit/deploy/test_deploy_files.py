@@ -13,6 +13,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from paramserver.cli import launch
+from paramserver.cli.entry import run
 from tests.unit.observe.test_observe_metrics import everything
 from tools import chart
 
@@ -44,6 +46,18 @@ def test_the_manifests_are_those_of_the_chart() -> None:
 @pytest.mark.parametrize("one", [*yaml.safe_load_all(chart.RENDERED.read_text())], ids=lambda one: one["kind"])
 def test_manifests(one: dict[str, Any]) -> None:
     kubernetes_validate.validate(one, KUBERNETES, strict=True)
+
+
+def test_the_job_is_valid_and_its_launcher_lists_its_pods(monkeypatch: pytest.MonkeyPatch) -> None:
+    service, budget, job = yaml.safe_load_all((DEPLOY / "job.yaml").read_text())
+    for one in (service, budget, job):
+        kubernetes_validate.validate(one, KUBERNETES, strict=True)
+    pod, count = job["spec"]["template"]["spec"], job["spec"]["completions"]
+    assert (pod["subdomain"], budget["spec"]["minAvailable"]) == (service["metadata"]["name"], count - 1)
+    found = []
+    monkeypatch.setattr(launch, "run", lambda values, problems: found.extend((values["hosts"], problems)) or 0)
+    run(pod["containers"][0]["command"][1:])
+    assert found == [tuple(f"{job['metadata']['name']}-{index}.{pod['subdomain']}:7101" for index in range(count)), []]
 
 
 def test_board_and_alerts_name_series_that_there_are() -> None:

@@ -1,0 +1,74 @@
+# A complete training job on four pods, each with a launcher, a server and its workers. It needs no other cluster.
+#   kubectl create secret generic train --from-literal=secret="$(openssl rand -hex 32)"
+#   kubectl apply -f deploy/job.yaml
+# A pod that is lost is replaced under the same name, and its server is rebuilt from the others. The job survives the
+# loss of one pod at a time. The data is deleted with the pods, so the script must save its result elsewhere.
+apiVersion: v1
+kind: Service
+metadata:
+  name: train
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: train
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: train
+spec:
+  minAvailable: 3
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: train
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: train
+spec:
+  completionMode: Indexed # The launcher takes its node rank from JOB_COMPLETION_INDEX.
+  completions: 4
+  parallelism: 4
+  backoffLimit: 100
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: train
+    spec:
+      subdomain: train
+      restartPolicy: OnFailure
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+      affinity:
+        podAntiAffinity: # Two servers on one machine would be lost together.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: train
+      containers:
+        - name: launcher
+          image: paramserver:latest # Use an image that also has your script.
+          command:
+            - paramserver
+            - launch
+            - --workers=1
+            - --hosts=train-0.train,train-1.train,train-2.train,train-3.train
+            - --local-servers=/state/run
+            - --secret-file=/secret/secret
+            - --
+            - paramserver # Replace the rest with your command, such as: python train.py
+            - worker
+            - --steps=500
+          volumeMounts:
+            - {name: state, mountPath: /state}
+            - {name: secret, mountPath: /secret, readOnly: true}
+      volumes:
+        - {name: state, emptyDir: {}}
+        - {name: secret, secret: {secretName: train, defaultMode: 0440}}
