@@ -183,7 +183,7 @@ bench-diloco: install install-peers install-torchft ## DiLoCo: loss, bytes, kill
 	@tools/bench_diloco.sh $(ARGS)
 
 .PHONY: bench-recipe
-bench-recipe: install $(TORCH_STAMP) ## The standard PyTorch recipe compared with DDP: losses, kills, step times, tables (about 13 minutes)
+bench-recipe: install $(TORCH_STAMP) ## The standard PyTorch recipe compared with DDP: losses, kills, step times, tables (about 35 minutes)
 	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS); code=$$?; $(BIN)/python -m tools.tables write && $(BIN)/python -m benchmarks.charts && exit $$code
 
 .PHONY: bench-check

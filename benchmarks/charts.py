@@ -20,6 +20,7 @@ from benchmarks.faults import report as faults
 from benchmarks.network import report as links
 from benchmarks.network import sizing
 from benchmarks.pushpull import report as push_pull
+from benchmarks.recipe import failures
 
 OURS, OTHER = "#1f6fb2", "#9aa3ab"
 
@@ -62,11 +63,39 @@ def overview() -> Figure:
         if name and (row["model_mb"], row["codec"]) == (64, "fp32") and row["workers"] > 1:
             steps.setdefault(f"{name}\n{row['workers']} workers", row["step_ms"]["p50"])
     _bars(panels[3], steps, "Exchanging 64 MB, no computation", "median ms per step (lower is better)")
+    kills = goodput["measurements"]["useful steps per minute, with kills, paramserver"]["samples"]
     figure.supxlabel(
-        f"Training: a two-layer GPT-2, 2 workers, 3 kills. All processes share {goodput['machine']['cores']} CPU "
+        f"Training: a two-layer GPT-2, 2 workers, {kills} kills. All processes share {goodput['machine']['cores']} CPU "
         "cores; there is no GPU and no network.",
         fontsize="small",
     )
+    return figure
+
+
+def break_even() -> Figure:
+    rows = stored("recipe")["rows"]
+    titles = {"goodput": "Small GPT-2, 2 workers on one machine", "hosts": "Emulated accelerator, 4 hosts"}
+    figure, panels = _figure(1, len(titles), 4.0, "Useful steps against the time between failures")
+    for axes, (name, title) in zip(panels, titles.items(), strict=True):
+        axes.set_title(title, fontsize="medium")
+        axes.set(xscale="log", xlabel="seconds between failures", ylabel="useful steps per minute")
+        periods, row = failures.PERIODS_S, rows.get(name, {})
+        axes.set_xlim(periods[0], periods[-1])
+        if "costs" not in row:
+            axes.text(0.5, 0.5, "not measured yet", ha="center", transform=axes.transAxes)
+            continue
+        costs = row["costs"]
+        ours = [failures.ours(costs["paramserver"], one) for one in periods]
+        axes.plot(periods, ours, "--", color=OURS, label="paramserver, calculated")
+        theirs = [failures.ddp(costs["DDP"], one)[0] for one in periods]
+        axes.plot(periods, theirs, "--", color=OTHER, label="DDP at its best interval, calculated")
+        for system, color in zip(row["recovery"], (OURS, OTHER), strict=True):
+            rate = row["measurements"][f"useful steps per minute, with kills, {system}"]["mean"]
+            axes.plot(30, rate, "o", color=color, label=f"{system}, measured")
+        if (seconds := failures.break_even_s(costs)) in periods:
+            axes.axvline(seconds, color="black", linewidth=0.8, label=f"break-even, calculated ({seconds:.0f} s)")
+        axes.set_ylim(bottom=0)
+        axes.legend(loc="lower right", fontsize="small")
     return figure
 
 
@@ -148,7 +177,7 @@ def network() -> Figure:
     return figure
 
 
-CHARTS: tuple[Callable[[], Figure], ...] = (overview, failover, commit, throughput, scaling, network)
+CHARTS: tuple[Callable[[], Figure], ...] = (overview, break_even, failover, commit, throughput, scaling, network)
 
 if __name__ == "__main__":
     for draw in CHARTS:

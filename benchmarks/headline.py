@@ -7,6 +7,7 @@ from statistics import median
 from benchmarks.common.results import stored
 from benchmarks.faults import report as faults
 from benchmarks.network import report as network
+from benchmarks.recipe.report import training_lines
 from benchmarks.report import Result
 
 
@@ -22,6 +23,7 @@ def headline(recipe: Result, figures: Result) -> str:
     return (
         f"- **Training.** A two-layer GPT-2 on two workers runs at {calm:.2f} times the speed of DDP, or {killed:.2f} "
         "times when a worker is killed every 30 s. DDP uses its best checkpoint interval in each case.\n"
+        f"{training_lines(recipe)}"
         f"- **Communication.** Two workers that only exchange a 64 MB model reach {gloo:.2f} times the throughput of "
         "gloo's all-reduce, which neither replicates nor writes to disk.\n"
         "- **Slow links.** Where [the network is the limit](docs/benchmarks/network.md), four workers with six servers "

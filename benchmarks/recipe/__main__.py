@@ -13,11 +13,20 @@ from pathlib import Path
 os.environ["OMP_NUM_THREADS"] = "1"  # before NumPy and PyTorch are imported
 
 from benchmarks.common import machine, results
-from benchmarks.recipe.goodput import goodput
+from benchmarks.recipe.goodput import goodput, on_hosts
+from benchmarks.recipe.host_loss import host_loss
 from benchmarks.recipe.losses import agreement, recovery
 from benchmarks.recipe.step_time import clipping, rate
 
-ROWS = {"agreement": agreement, "recovery": recovery, "rate": rate, "clipping": clipping, "goodput": goodput}
+ROWS = {
+    "agreement": agreement,
+    "recovery": recovery,
+    "host_loss": host_loss,
+    "rate": rate,
+    "clipping": clipping,
+    "goodput": goodput,
+    "hosts": on_hosts,
+}
 STORED = Path(__file__).resolve().parents[1] / "results" / "recipe.json"
 
 

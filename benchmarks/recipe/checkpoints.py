@@ -42,7 +42,7 @@ def load(directory: Path, shared: dict[str, Any], loader: Any) -> int:
         one.load_state_dict(state[name])
     own = state["ranks"][dist.get_rank()]
     loader.load_state_dict(own["loader"])
-    loader.sampler.set_epoch(first_epoch(state["step"]))
+    loader.sampler.set_epoch(first_epoch(loader, state["step"]))
     loader.state_dict()  # creates the iterator, which draws a random number, before the random state is restored
     torch.set_rng_state(own["random"])
     return state["step"]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
+import shlex
 import signal
 import sys
 import tempfile
@@ -13,11 +15,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recipe.settings import WORKERS, Settings
+from benchmarks.recipe.settings import Settings
 from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
+from paramserver.lab.hosts import INTERFACE, Hosts
 from paramserver.lab.processes import Child
 
 TIMEOUT_S = 600.0
+LAUNCH_FLAGS = ("--max-restarts", "100", "--grace", "1")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "lo",
@@ -30,7 +34,7 @@ ENVIRONMENT = {
 @dataclass
 class Job:
     directory: Path
-    launcher: Child
+    launchers: list[Child]
     cluster: Cluster | None
     ranks: range
 
@@ -42,9 +46,13 @@ class Job:
     def digests(self) -> list[str]:
         return [(self.directory / f"rank{rank}.sha256").read_text() for rank in self.ranks]
 
+    def output(self) -> str:
+        return "\n".join(launcher.output()[-4000:] for launcher in self.launchers)
+
     def check_running(self) -> None:
-        if not self.launcher.running:
-            raise RuntimeError(f"the job exited with {self.launcher.code}:\n{self.launcher.output()[-4000:]}")
+        for launcher in self.launchers:
+            if not launcher.running:
+                raise RuntimeError(f"{launcher.name} exited with {launcher.code}:\n{self.output()}")
 
     def await_step(self, step: int) -> None:
         def reached() -> bool:
@@ -54,34 +62,60 @@ class Job:
         wait_for(reached, f"step {step}", TIMEOUT_S)
 
     def kill_worker(self, rank: int) -> None:
-        """Send SIGKILL to the process that logged the rank's last step, which must still be the launcher's child."""
+        """Send SIGKILL to the process that logged the rank's last step, which must still be a launcher's child."""
         pid = self.records(rank)[-1]["pid"]
         status = Path(f"/proc/{pid}/status")
-        if not status.exists() or f"PPid:\t{self.launcher.pid}\n" not in status.read_text():
+        if not status.exists() or not any(f"PPid:\t{one.pid}\n" in status.read_text() for one in self.launchers):
             raise RuntimeError(f"cannot kill rank {rank}: it has exited or is still restarting; use an idle machine")
         os.kill(pid, signal.SIGKILL)
 
     def finish(self) -> None:
-        if self.launcher.wait(TIMEOUT_S) != 0:
-            self.check_running()
+        if any(launcher.wait(TIMEOUT_S) for launcher in self.launchers):
+            raise RuntimeError(f"the job failed:\n{self.output()}")
+
+
+def _on_hosts(hosts: Hosts, directory: Path, script: list[str], *, tls: bool) -> list[list[str]]:
+    """One launcher per host, each with a server. Their commands differ only in the node rank and the disk."""
+    (directory / "secret").write_text(secrets.token_hex(32))
+    flags = [*PARAMSERVER, "launch", "--hosts", ",".join(map(hosts.address, range(hosts.count))), *LAUNCH_FLAGS]
+    flags += ["--secret-file", str(directory / "secret")] if tls else ["--no-tls"]
+    return [
+        hosts.command(host, [*flags, "--node-rank", str(host), "--local-servers", str(disk), "--", *script])
+        for host, disk in enumerate(directory / f"disk-{host}" for host in range(hosts.count))
+    ]
+
+
+def _torchrun(hosts: Hosts | None, directory: Path, script: list[str], workers: int) -> list[str]:
+    """One torchrun supervises the workers of all hosts, which spares DDP the rendezvous between machines."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--nnodes", "1", "--nproc-per-node", str(workers)]
+    command += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
+    command += ["--max-restarts", "100", "--monitor-interval", "0.1", "--log-dir", str(directory / "torchrun")]
+    if hosts is None:
+        return [*command, *script[1:]]
+    cases = "".join(f"{host}) exec {shlex.join(hosts.command(host, script))};; " for host in range(hosts.count))
+    return [*command, "--no-python", "sh", "-c", f"export GLOO_SOCKET_IFNAME={INTERFACE}; case $RANK in {cases}esac"]
 
 
 @contextlib.contextmanager
-def started(settings: Settings) -> Iterator[Job]:
-    """Run a job, with its own servers if it needs them. All processes and files are removed afterwards."""
+def started(settings: Settings, hosts: Hosts | None = None, *, tls: bool = False) -> Iterator[Job]:
+    """Run a job on loopback or with one worker per host. All processes and files are removed afterwards."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-recipe-")))
-        script = ["-m", "benchmarks.recipe.train", str(directory), json.dumps(asdict(settings))]
-        cluster, command = None, [sys.executable]
-        if settings.system == "paramserver":
+        script = [sys.executable, "-m", "benchmarks.recipe.train", str(directory), json.dumps(asdict(settings))]
+        cluster, commands = None, [script]
+        if settings.system == "ddp":
+            commands = [_torchrun(hosts, directory, script, settings.workers)]
+        elif hosts is not None:
+            commands = _on_hosts(hosts, directory, script, tls=tls)
+        elif settings.system == "paramserver":
             cluster = stack.enter_context(Cluster())
-            command = [*PARAMSERVER, "launch", "-n", str(WORKERS), "--servers", cluster.endpoints]
-            command += ["--max-restarts", "10", "--grace", "1", "--", sys.executable]
-        elif settings.system == "ddp":
-            command += ["-m", "torch.distributed.run", "--nnodes", "1", "--nproc-per-node", str(WORKERS)]
-            command += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
-            command += ["--max-restarts", "10", "--monitor-interval", "0.1", "--log-dir", str(directory / "torchrun")]
-        launcher = Child(settings.system, [*command, *script], directory / "job.log", environment=ENVIRONMENT)
-        stack.callback(launcher.terminate)
-        launcher.start()
-        yield Job(directory, launcher, cluster, range(1 if settings.system == "single" else WORKERS))
+            flags = ["-n", str(settings.workers), "--servers", cluster.endpoints, *LAUNCH_FLAGS]
+            commands = [[*PARAMSERVER, "launch", *flags, "--", *script]]
+        launchers = [
+            Child(f"launcher {number}", command, directory / f"job-{number}.log", environment=ENVIRONMENT)
+            for number, command in enumerate(commands)
+        ]
+        for launcher in launchers:
+            stack.callback(launcher.terminate)
+            launcher.start()
+        yield Job(directory, launchers, cluster, range(1 if settings.system == "single" else settings.workers))

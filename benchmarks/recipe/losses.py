@@ -20,7 +20,7 @@ def _train(settings: Settings) -> tuple[list[list[dict[str, Any]]], list[str]]:
         job.finish()
         records = [job.records(rank) for rank in job.ranks]
         if any(len(own) != settings.steps for own in records):
-            raise RuntimeError(f"a worker restarted in a run without faults:\n{job.launcher.output()[-4000:]}")
+            raise RuntimeError(f"a worker restarted in a run without faults:\n{job.output()}")
         return records, job.digests()
 
 

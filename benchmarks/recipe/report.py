@@ -5,27 +5,61 @@ from __future__ import annotations
 from typing import Any
 
 from benchmarks.common.markdown import grid, provenance
+from benchmarks.recipe import failures
 
 TITLES = {
     "agreement": "Losses compared with DDP",
     "recovery": "Killed workers and a killed leader",
+    "host_loss": "A lost host",
     "rate": "A new learning rate every step",
     "clipping": "Clipping by the global norm",
     "goodput": "Useful steps per minute",
+    "hosts": "Useful steps per minute on four hosts",
 }
+
+
+def _calculation(costs: dict[str, failures.Costs]) -> str:
+    ours, ddp = costs["paramserver"], costs["DDP"]
+    return (
+        f"\n\nA step takes {ours['step_s']:.3g} s and a kill costs {ours['restart_s']:.2g} s. With DDP, a step takes "
+        f"{ddp['step_s']:.3g} s, a checkpoint {ddp['save_s']:.2g} s, and a kill costs {ddp['restart_s']:.2g} s plus "
+        f"the repeated steps. Calculated from these, {failures.break_even_words(costs)}."
+    )
+
+
+def training_lines(result: dict[str, Any]) -> str:
+    """The README's lines about failures. A row that has not been measured has none."""
+    local, hosts = result["rows"]["goodput"], result["rows"].get("hosts")
+    lines = ""
+    if "costs" in local:
+        restart = local["kill_to_step_s"]
+        lines += (
+            f"- **Restarts.** After a worker is killed, that job completes its next step in a median of "
+            f"{restart['median']:.2f} s, and at worst {restart['worst']:.2f} s ({restart['samples']} kills). By "
+            f"[calculation](docs/benchmarks/recipe.md#method), {failures.break_even_words(local['costs'])}.\n"
+        )
+    if hosts is not None:
+        calm, killed = (hosts["comparison"][phase]["ratio"] for phase in ("no faults", "with kills"))
+        lines += (
+            f"- **Four hosts.** With rate-limited links, servers on the workers' hosts and an emulated accelerator, "
+            f"training runs at {calm:.2f} times the speed of DDP, or {killed:.2f} times with a kill every 30 s. By "
+            f"calculation, {failures.break_even_words(hosts['costs'])}.\n"
+        )
+    return lines
 
 
 def _finding(name: str, row: dict[str, Any]) -> str:
     if name == "agreement":
         return f"The loss went from {row['first_loss']} to {row['last_loss']}; {row['clipped_steps']} steps clipped."
-    if name == "recovery":
+    if name in ("recovery", "host_loss"):
         return f"The final weights {'are bit-identical' if row['weights_identical'] else 'differ'}."
-    if name == "goodput":
+    if name in ("goodput", "hosts"):
         return " ".join(
             f"{phase.capitalize()}: paramserver is {'slower' if one['ratio'] < 1 else 'not slower'}, at "
-            f"{one['ratio']:.2f} times DDP's mean rate with its best interval ({one['interval']} steps)."
+            f"{one['ratio']:.2f} times DDP's mean rate with its best interval ({one['interval']} steps"
+            f"{', calculated' * one.get('calculated', False)})."
             for phase, one in row["comparison"].items()
-        )
+        ) + (_calculation(row["costs"]) if "costs" in row else "")
     ratios = f"The ratio of the median step times is {row['ratio']:.2f}, and of the means {row['ratio_of_means']:.2f}."
     if name == "clipping":
         return f"{ratios} The mean peak memory per server changes by {row['extra_mb_per_server']:+.0f} MB."

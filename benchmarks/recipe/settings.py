@@ -10,6 +10,10 @@ MODEL = "gpt"
 LAYERS, HEADS, WIDTH, CONTEXT = 2, 4, 128, 64
 BATCH, ACCUMULATION = 4, 2
 RATE, BETAS, WEIGHT_DECAY, MAX_GRAD_NORM = 3e-4, (0.9, 0.95), 0.1, 1.0
+PRETRAINED = "distilbert/distilgpt2"
+HOSTS, MBIT = 4, 200
+EMULATED_MB, EMULATED_COMPUTE_S = 6, 1.0
+"""One transfer of the emulated model takes a quarter of its computation."""
 
 SERVERS = "3 servers with default flags (fsync)"
 LAUNCH = f"paramserver launch, DistributedOptimizer with max_grad_norm and track(), {SERVERS}"
@@ -19,19 +23,29 @@ DDP = "torchrun, DDP on gloo with no_sync() during accumulation, clip_grad_norm_
 @dataclass(frozen=True)
 class Settings:
     """One training run. With `shuffle`, every epoch has a new order. `interval` is the number of steps between DDP's
-    checkpoints, and 0 disables them."""
+    checkpoints, and 0 disables them. `network` is the small GPT-2, the emulated model, or a pretrained model."""
 
     system: Literal["paramserver", "ddp", "single"]
     steps: int
     dropout: float = 0.0
     shuffle: bool = False
     interval: int = 0
+    workers: int = WORKERS
+    network: Literal["gpt", "emulated", "pretrained"] = "gpt"
 
     def workload(self) -> str:
+        if self.network == "emulated":
+            return (
+                f"{EMULATED_MB} MB of float32 in 24 layers that sleep for {EMULATED_COMPUTE_S:g} s per step instead of "
+                f"computing; {self.workers} workers; AdamW, OneCycleLR, clipping at {MAX_GRAD_NORM:g}"
+            )
+        model = f"GPT2LMHeadModel with {LAYERS} layers, width {WIDTH}, tied embeddings and dropout {self.dropout:g}"
+        if self.network == "pretrained":
+            model = f"the last block of the pretrained {PRETRAINED}, with its dropout"
         return (
-            f"GPT2LMHeadModel with {LAYERS} layers, width {WIDTH}, tied embeddings and dropout {self.dropout:g}; "
-            f"pydoc_data as bytes in {'a shuffled' if self.shuffle else 'an unshuffled'} StatefulDataLoader; "
-            f"{WORKERS} workers, each with {ACCUMULATION} batches of {BATCH} x {CONTEXT} tokens per step; "
+            f"{model}; pydoc_data as {'tokens' if self.network == 'pretrained' else 'bytes'} in "
+            f"{'a shuffled' if self.shuffle else 'an unshuffled'} StatefulDataLoader; "
+            f"{self.workers} workers, each with {ACCUMULATION} batches of {BATCH} x {CONTEXT} tokens per step; "
             f"AdamW with betas {BETAS} and weight decay {WEIGHT_DECAY} on matrices only, OneCycleLR up to {RATE:g}, "
             f"clipping at {MAX_GRAD_NORM:g}"
         )

@@ -20,17 +20,19 @@ import torch.distributed as dist
 
 from benchmarks.common.gloo import exit_without_teardown
 from benchmarks.recipe import checkpoints, workload
-from benchmarks.recipe.settings import ACCUMULATION, MAX_GRAD_NORM, MODEL, WORKERS, Settings
+from benchmarks.recipe.settings import ACCUMULATION, EMULATED_MB, MAX_GRAD_NORM, MODEL, Settings
 
-Steps: TypeAlias = Iterator[tuple[int, float, float]]
-"""The number, loss and gradient norm of each completed step."""
+Steps: TypeAlias = Iterator[tuple[int, float, float, float]]
+"""The number, loss and gradient norm of each completed step, and the seconds that its checkpoint took."""
 
 
-def accumulate(net: torch.nn.Module, batches: list[torch.Tensor], no_sync: Any = contextlib.nullcontext) -> float:
+def accumulate(
+    net: torch.nn.Module, batches: list[torch.Tensor], settings: Settings, no_sync: Any = contextlib.nullcontext
+) -> float:
     total = 0.0
     for index, batch in enumerate(batches, start=1):
         with no_sync() if index < len(batches) else contextlib.nullcontext():
-            loss = net(batch, labels=batch).loss / len(batches)
+            loss = workload.loss(net, batch, settings) / len(batches)
             loss.backward()
         total += loss.item()
     return total
@@ -39,56 +41,62 @@ def accumulate(net: torch.nn.Module, batches: list[torch.Tensor], no_sync: Any =
 def on_paramserver(net: torch.nn.Module, settings: Settings, rank: int) -> Steps:
     from paramserver.torch import DistributedOptimizer  # here, so that DDP's restarts do not pay for the import
 
-    loader = workload.loader(rank, settings.shuffle)
-    with DistributedOptimizer(workload.adamw(net), net, name=MODEL, max_grad_norm=MAX_GRAD_NORM) as optimizer:
+    loader = workload.loader(rank, settings)
+    options = {"local_update": True} if settings.network == "emulated" else {}
+    with DistributedOptimizer(
+        workload.adamw(net), net, name=MODEL, max_grad_norm=MAX_GRAD_NORM, **options
+    ) as optimizer:
         scheduler = workload.schedule(optimizer, settings.steps)
         optimizer.track(scheduler=scheduler, loader=loader)
-        batches = workload.batches(loader, workload.first_epoch(optimizer.model.step))
+        batches = workload.batches(loader, optimizer.model.step)
         for step in optimizer.model.steps(settings.steps):
             optimizer.zero_grad()
-            loss = accumulate(net, [next(batches) for _ in range(ACCUMULATION)], optimizer.no_sync)
+            loss = accumulate(net, [next(batches) for _ in range(ACCUMULATION)], settings, optimizer.no_sync)
             optimizer.step()
             scheduler.step()
-            yield step, loss, optimizer.grad_norm
+            yield step, loss, optimizer.grad_norm, 0.0
 
 
 def on_ddp(net: torch.nn.Module, settings: Settings, rank: int, directory: Path) -> Steps:
     # A new store per restart keeps gloo from connecting to the addresses of dead workers.
     store = directory / f"store-{os.environ['TORCHELASTIC_RESTART_COUNT']}"
-    dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=WORKERS)
-    loader, optimizer = workload.loader(rank, settings.shuffle), workload.adamw(net)
+    dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=settings.workers)
+    loader, optimizer = workload.loader(rank, settings), workload.adamw(net)
     scheduler = workload.schedule(optimizer, settings.steps)
     shared = {"net": net, "optimizer": optimizer, "scheduler": scheduler}
     first = checkpoints.load(directory, shared, loader)
-    ddp = torch.nn.parallel.DistributedDataParallel(net, gradient_as_bucket_view=True)
-    batches = workload.batches(loader, workload.first_epoch(first))
+    # The emulated model is small, so DDP needs small buckets to overlap communication as it does with a large one.
+    bucket_mb = EMULATED_MB / 12 if settings.network == "emulated" else None
+    ddp = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
+    batches = workload.batches(loader, first)
     for step in range(first, settings.steps):
         optimizer.zero_grad()
-        loss = accumulate(ddp, [next(batches) for _ in range(ACCUMULATION)], ddp.no_sync)
+        loss = accumulate(ddp, [next(batches) for _ in range(ACCUMULATION)], settings, ddp.no_sync)
         norm = torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_GRAD_NORM)
         optimizer.step()
         scheduler.step()
-        if settings.interval and (step + 1) % settings.interval == 0:
+        start, saves = time.monotonic(), settings.interval and (step + 1) % settings.interval == 0
+        if saves:
             checkpoints.save(directory, step + 1, shared, loader)
-        yield step, loss, norm.item()
+        yield step, loss, norm.item(), time.monotonic() - start if saves else 0.0
 
 
 def in_one_process(net: torch.nn.Module, settings: Settings) -> Steps:
-    sources = [workload.batches(workload.loader(rank, settings.shuffle), 0) for rank in range(WORKERS)]
+    sources = [workload.batches(workload.loader(rank, settings), 0) for rank in range(settings.workers)]
     optimizer = workload.adamw(net)
     scheduler = workload.schedule(optimizer, settings.steps)
     for step in range(settings.steps):
         optimizer.zero_grad()
-        loss = accumulate(net, [next(source) for source in sources for _ in range(ACCUMULATION)])
+        loss = accumulate(net, [next(source) for source in sources for _ in range(ACCUMULATION)], settings)
         norm = torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_GRAD_NORM)
         optimizer.step()
         scheduler.step()
-        yield step, loss, norm.item()
+        yield step, loss, norm.item(), 0.0
 
 
 def main(directory: Path, settings: Settings) -> None:
     rank, parent = int(os.environ.get("RANK", "0")), os.getppid()
-    net = workload.network(settings.dropout)
+    net = workload.network(settings)
     torch.manual_seed(1 + rank)
     if settings.system == "paramserver":
         steps = on_paramserver(net, settings, rank)
@@ -97,9 +105,9 @@ def main(directory: Path, settings: Settings) -> None:
     else:
         steps = in_one_process(net, settings)
     with (directory / f"rank{rank}.jsonl").open("a", buffering=1) as log:
-        for step, loss, norm in steps:
+        for step, loss, norm, save_s in steps:
             record = {"step": step, "loss": loss, "norm": norm, "pid": os.getpid(), "time": time.monotonic()}
-            log.write(json.dumps(record) + "\n")
+            log.write(json.dumps(record | {"save_s": save_s}) + "\n")
             if os.getppid() != parent:
                 sys.exit("the launcher has exited")
     weights = b"".join(parameter.detach().numpy().tobytes() for parameter in net.parameters())

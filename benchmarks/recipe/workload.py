@@ -8,50 +8,70 @@ from pydoc_data.topics import topics
 import torch
 from torch.utils.data import DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
-from transformers import GPT2Config, GPT2LMHeadModel
 
 from benchmarks.recipe import settings as s
 
 SEQUENCES = 1024
-"""An epoch has 64 steps, so that a run of 200 steps crosses several epochs."""
-STEPS_PER_EPOCH = SEQUENCES // (s.WORKERS * s.BATCH * s.ACCUMULATION)
+"""With two workers an epoch has 64 steps, so that a run of 200 steps crosses several epochs."""
 
 
-def network(dropout: float) -> GPT2LMHeadModel:
+def network(settings: s.Settings) -> torch.nn.Module:
+    """Transformers is imported only if the network needs it, because the import takes most of a cold restart."""
+    if settings.network == "emulated":
+        from benchmarks.network.emulated import emulated_net
+
+        return emulated_net(s.EMULATED_MB << 20, s.EMULATED_COMPUTE_S / s.ACCUMULATION)
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    if settings.network == "pretrained":
+        net = GPT2LMHeadModel.from_pretrained(s.PRETRAINED, use_cache=False).requires_grad_(False)
+        net.transformer.h[-1].requires_grad_(True)
+        return net.train()
     torch.manual_seed(0)
     size = {"n_layer": s.LAYERS, "n_head": s.HEADS, "n_embd": s.WIDTH, "n_positions": s.CONTEXT, "vocab_size": 256}
-    dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
+    dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), settings.dropout)
     net = GPT2LMHeadModel(GPT2Config(**size, **dropouts, bos_token_id=0, eos_token_id=0, use_cache=False))
     assert net.lm_head.weight is net.transformer.wte.weight
     return net.train()
 
 
+def loss(net: torch.nn.Module, batch: torch.Tensor, settings: s.Settings) -> torch.Tensor:
+    return net(torch.zeros(1)).sum() if settings.network == "emulated" else net(batch, labels=batch).loss
+
+
 def adamw(net: torch.nn.Module) -> torch.optim.AdamW:
-    decay = [parameter for parameter in net.parameters() if parameter.dim() >= 2]
-    no_decay = [parameter for parameter in net.parameters() if parameter.dim() < 2]
+    trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
+    decay, no_decay = ([one for one in trained if (one.dim() >= 2) == matrices] for matrices in (True, False))
     groups = [{"params": decay, "weight_decay": s.WEIGHT_DECAY}, {"params": no_decay, "weight_decay": 0.0}]
-    return torch.optim.AdamW(groups, lr=s.RATE, betas=s.BETAS)
+    return torch.optim.AdamW([group for group in groups if group["params"]], lr=s.RATE, betas=s.BETAS)
 
 
 def schedule(optimizer: torch.optim.Optimizer, steps: int) -> torch.optim.lr_scheduler.OneCycleLR:
     return torch.optim.lr_scheduler.OneCycleLR(optimizer, s.RATE, total_steps=steps)
 
 
-def loader(rank: int, shuffle: bool) -> StatefulDataLoader:
-    text = "".join(topics[name] for name in sorted(topics)).encode()
-    data = torch.tensor(list(text[: SEQUENCES * s.CONTEXT])).view(SEQUENCES, s.CONTEXT)
-    sampler = DistributedSampler(data, s.WORKERS, rank, shuffle=shuffle)
+def loader(rank: int, settings: s.Settings) -> StatefulDataLoader:
+    text = "".join(topics[name] for name in sorted(topics))
+    if settings.network == "pretrained":
+        from transformers import AutoTokenizer
+
+        tokens = AutoTokenizer.from_pretrained(s.PRETRAINED)(text, verbose=False)["input_ids"]
+    else:
+        tokens = list(text.encode()[: SEQUENCES * s.CONTEXT])
+    data = torch.tensor(tokens[: SEQUENCES * s.CONTEXT]).view(SEQUENCES, s.CONTEXT)
+    sampler = DistributedSampler(data, settings.workers, rank, shuffle=settings.shuffle)
     return StatefulDataLoader(data, batch_size=s.BATCH, sampler=sampler)
 
 
-def batches(source: StatefulDataLoader, epoch: int) -> Iterator[torch.Tensor]:
-    """Yield batches without end, starting in `epoch` at the position that the loader was restored to."""
+def batches(source: StatefulDataLoader, step: int) -> Iterator[torch.Tensor]:
+    """Yield batches without end, starting before `step` at the position that the loader was restored to."""
+    epoch = first_epoch(source, step)
     while True:
         source.sampler.set_epoch(epoch)
         yield from source
         epoch += 1
 
 
-def first_epoch(step: int) -> int:
+def first_epoch(source: StatefulDataLoader, step: int) -> int:
     """The epoch that a loader is in before `step`. At an epoch boundary it has not left the previous epoch yet."""
-    return max(step - 1, 0) // STEPS_PER_EPOCH
+    return max(step - 1, 0) // (len(source) // s.ACCUMULATION)

@@ -26,4 +26,4 @@ def test_a_partial_run_is_merged_into_the_stored_results(tmp_path: Path) -> None
     assert rows["recovery"] == kept
     assert rows["agreement"]["met"]
     assert rows["agreement"]["clipped_steps"] > 0
-    assert report.page(result).count("Not measured yet.") == 3
+    assert report.page(result).count("Not measured yet.") == len(report.TITLES) - 2

@@ -1,0 +1,52 @@
+"""The recipe benchmark's analysis, on simulated runs whose costs are known."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from benchmarks.recipe import failures
+from benchmarks.recipe.goodput import analyze
+
+
+def simulated(step_s, restart_s, interval=0, save_s=0.0):
+    """One rank that is killed about every 30 s. Without an interval, it loses only the step in progress."""
+    kills, records, now_s, step, saved, pid = (
+        [5 + 30.037 * number + number % 7 for number in range(200)],
+        [],
+        0.0,
+        0,
+        0,
+        0,
+    )
+    while now_s < 6010:
+        saving_s = save_s if interval and (step + 1) % interval == 0 else 0.0
+        now_s += step_s + saving_s
+        if pid < len(kills) and now_s > kills[pid]:
+            now_s, step, pid = kills[pid] + restart_s, saved if interval else step, pid + 1
+            continue
+        records.append({"step": step, "pid": pid, "time": now_s, "save_s": saving_s})
+        step += 1
+        saved = step if saving_s else saved
+    return analyze([records], kills, [1.0, 6001.0])
+
+
+def test_costs_from_one_run_predict_other_checkpoint_intervals():
+    costs = simulated(0.5, 6, interval=12, save_s=0.4)["costs"]
+    assert costs == pytest.approx({"step_s": 0.5, "save_s": 0.4, "restart_s": 6.25}, rel=0.05)
+    rate, interval = failures.ddp(costs, 30)
+    rates = {one: simulated(0.5, 6, one, 0.4)["with kills"]["mean"] for one in (2, interval, 40)}
+    assert max(rates, key=rates.get) == interval
+    assert rate == pytest.approx(rates[interval], rel=0.04)
+
+
+def test_recovery_and_break_even():
+    run = simulated(0.6, 0.4)
+    assert run["recovery"]["worst"] == pytest.approx(1.0)
+    assert failures.ours(run["costs"], 30) == pytest.approx(run["with kills"]["mean"], rel=0.01)
+    ddp = {"step_s": 0.5, "save_s": 0.4, "restart_s": 6.0}
+    seconds = failures.break_even_s({"paramserver": run["costs"], "DDP": ddp})
+    assert failures.ours(run["costs"], seconds) == pytest.approx(failures.ddp(ddp, seconds)[0], rel=0.01)
+    assert failures.break_even_s({"paramserver": ddp | {"restart_s": 0}, "DDP": ddp}) == math.inf
+    assert failures.break_even_s({"paramserver": ddp | {"step_s": 5}, "DDP": ddp}) is None
