@@ -66,7 +66,7 @@ def main() -> None:
         ),
         train_dataset=rows[held_out:],
         eval_dataset=rows[:held_out],
-        optimizer_options={"store_frozen": False},
+        optimizer_options={"local_update": True, "store_frozen": False},
     )
     trainer.train()
     trainer.save_model()

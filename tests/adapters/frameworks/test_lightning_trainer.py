@@ -81,12 +81,12 @@ class Run:
         self.directory = directory / self.name
         self.directory.mkdir()
 
-    def fit(self, *callbacks, module=Module, ckpt_path=None, **settings):
+    def fit(self, *callbacks, module=Module, ckpt_path=None, local_update=False, **settings):
         L.seed_everything(1, verbose=False)
         net, history = module(), History()
         self.trainer = L.Trainer(
             **{"max_epochs": 3, "logger": False, "enable_progress_bar": False} | self.settings | settings,
-            strategy=ParamServerStrategy(name=self.name, servers=self.servers),
+            strategy=ParamServerStrategy(name=self.name, servers=self.servers, local_update=local_update),
             accelerator="cpu",
             enable_model_summary=False,
             callbacks=[history, ModelCheckpoint(self.directory, save_top_k=-1), *callbacks],
@@ -137,6 +137,16 @@ def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings):
     assert_identical(run.fit(), expected)
     assert len(list(run.directory.glob("*.ckpt"))) >= 3
     assert not list(run.directory.glob("*-v1.ckpt"))
+
+
+def test_local_updates_give_the_same_run_after_interruptions(servers, tmp_path):
+    settings = {"accumulate_grad_batches": 2, "gradient_clip_val": 0.5}
+    expected = Run(servers, tmp_path, **settings).fit()
+    run = Run(servers, tmp_path, **settings)
+    for _ in POINTS:
+        with pytest.raises(Interrupted):
+            run.fit(Kill(run.directory, POINTS, interrupt), local_update=True)
+    assert_identical(run.fit(local_update=True), expected)
 
 
 def test_a_gradient_scaler_resumes_and_works_with_clipping(servers, tmp_path):

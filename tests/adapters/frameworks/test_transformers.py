@@ -229,6 +229,7 @@ class Kill(transformers.TrainerCallback):
 def kill_and_run_the_example(directory: Path) -> None:
     for run, callbacks in (("killed", [Kill(directory)]), ("intact", [])):
         given = {"data_collator": noisy, "callbacks": [transformers.EarlyStoppingCallback(9), *callbacks]}
+        given["optimizer_options"] = {"local_update": run == "killed"}
         options = {"num_train_epochs": 3, "save_strategy": "epoch", "load_best_model_at_end": True}
         train_and_report(make(directory / run, dropout=0.1, given=given, **options), directory, run)
     sys.argv[1:] = ["--model", str(directory / "tiny"), "--output", str(directory / "tuned")]

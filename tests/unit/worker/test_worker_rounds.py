@@ -43,6 +43,8 @@ class Group0:
     listed: list[Round] = field(default_factory=list)
     answers: bool = True
     problem: str = ""
+    choosing_rank: asyncio.Lock = field(default_factory=asyncio.Lock)
+    chosen_ranks: set[tuple[int, int]] = field(default_factory=set)
 
     async def describe_again(self, model: Description) -> Any:
         ranks = tuple(RankHolder(rank, epoch, rank in self.taken, 7) for rank, epoch in enumerate(self.epochs))
