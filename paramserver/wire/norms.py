@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.wire import kernels
 from paramserver.wire.layout import Flat
 
 _LANES = 1024
@@ -30,6 +31,9 @@ def norm_of(values: Flat) -> float:
 def _squares(values: Flat, dtype: Any) -> float:
     """The sum of squares, from elementwise operations in a fixed order."""
     lanes = np.zeros(_LANES, np.float64)
+    if kernels.native is not None and dtype is np.float32:
+        kernels.native.squares(np.ascontiguousarray(values, dtype), lanes)
+        return math.fsum(lanes.tolist())
     scratch = np.empty(_ROWS * _LANES, dtype)
     for start in range(0, values.size, scratch.size):
         part = values[start : start + scratch.size]

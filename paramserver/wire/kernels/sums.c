@@ -25,6 +25,30 @@ VECTORIZED(uint32_t, add_all, (Values left, Values right, f32 *out, Py_ssize_t e
     return peak;
 }
 
+enum { LANES = 1024, ROWS = 64, COLUMNS = 64 };
+
+/* The order of additions is that of `_squares` in norms.py. A few columns are done at a time, to stay in the cache. */
+VECTORIZED(int, add_squares, (const f32 *values, Py_ssize_t elements, f64 *lanes), (values, elements, lanes)) {
+    float scratch[ROWS][COLUMNS];
+    for (; elements > 0; elements -= ROWS * LANES, values += ROWS * LANES) {
+        int rows = 1;
+        while (rows < ROWS && rows * LANES < elements) rows *= 2;
+        for (int column = 0; column < LANES; column += COLUMNS) {
+            for (int row = 0; row < rows; row++) {
+                Py_ssize_t at = row * LANES + column;
+                if (at + COLUMNS <= elements) EACH(i, COLUMNS) scratch[row][i] = values[at + i] * values[at + i];
+                else
+                    for (int i = 0; i < COLUMNS; i++)
+                        scratch[row][i] = at + i < elements ? values[at + i] * values[at + i] : 0;
+            }
+            for (int half = rows / 2; half; half /= 2)
+                for (int row = 0; row < half; row++) EACH(i, COLUMNS) scratch[row][i] += scratch[half + row][i];
+            EACH(i, COLUMNS) lanes[column + i] += scratch[0][i];
+        }
+    }
+    return 0;
+}
+
 static PyObject *result(uint32_t peak, const Crc *crc, const void *data, Py_ssize_t bytes) {
     return Py_BuildValue("dN", (double)float_of(peak), crc ? crc_result(crc, data, bytes) : Py_NewRef(Py_None));
 }
@@ -60,7 +84,20 @@ static PyObject *add(PyObject *module, PyObject *args) {
     return result(peak, crc, out, 4 * elements);
 }
 
+static PyObject *squares(PyObject *module, PyObject *args) {
+    PyObject *source, *target;
+    if (!PyArg_ParseTuple(args, "OO", &source, &target)) return NULL;
+    BUFFERS(held);
+    Py_ssize_t elements = ANY, count = LANES;
+    const f32 *values = borrow(&held, source, READ, 4, &elements);
+    f64 *lanes = borrow(&held, target, WRITE, 8, &count);
+    if (held.failed) return NULL;
+    WITHOUT_GIL(4 * elements, add_squares(values, elements, lanes));
+    return Py_NewRef(Py_None);
+}
+
 PyMethodDef sums_methods[] = {
+    {"squares", squares, METH_VARARGS, "squares(values, lanes): add the squares of the values to 1,024 float64 sums"},
     {"scan", scan, METH_VARARGS, "scan(codec, payload, checksum) -> (largest magnitude, CRC32C or None)"},
     {"add", add, METH_VARARGS, "add(codec, left, codec, right, out, checksum) -> what `scan` returns for `out`"},
     {NULL},

@@ -11,6 +11,7 @@ from paramserver.server.known_answers import check_arithmetic
 from paramserver.wire import codecs, gradient_codecs, kernels
 from paramserver.wire.checksum import crc32c
 from paramserver.wire.codecs import SCHEMES, Codec
+from paramserver.wire.norms import norm_of
 from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
 from paramserver.wire.optimizers.interface import Checksum, Update
 from paramserver.wire.spec import GradientCodec
@@ -44,6 +45,15 @@ def test_optimizers(optimizer: OptimizerSpec) -> None:
         scalars = optimizer.update(update)
         assert checksum.crc == (crc32c(update.out.tobytes()) if kernels.in_use().startswith("avx") else None)
         return scalars, [one.tobytes() for one in (update.weights, update.out, *slots, *update.slots_out)]
+
+    same_with_numpy(run)
+
+
+@pytest.mark.parametrize("scale", [1, 70])
+def test_norms(scale: int) -> None:
+    def run(draw: np.random.Generator, size: int) -> list[str]:
+        plain = placed(draw, draw.standard_normal(size * scale, np.float32))
+        return [norm_of(one).hex() for one in (plain, plain * np.float32(1e30), floats(draw, size))]
 
     same_with_numpy(run)
 

@@ -28,6 +28,7 @@ def valid_calls(draw: np.random.Generator, size: int) -> list[tuple[str, list[An
     calls = [
         ("scan", [*block(), True]),
         ("add", [*block(), *block(), memory(4 * size), True]),
+        ("squares", [memory(4 * size), memory(8 * 1024)]),
         ("encode", [short, memory(4 * size), memory(2 * size)]),
         ("decode", [short, memory(2 * size), memory(4 * size)]),
         ("encode_int8", [memory(4 * size), memory(int8)]),
@@ -48,7 +49,7 @@ def spoiled(draw: np.random.Generator, argument: Any, function: str) -> Any:
     if isinstance(argument, tuple) and argument:
         return (*argument[:-1], spoiled(draw, argument[-1], function))
     if isinstance(argument, np.ndarray) and draw.integers(4):
-        change = int(draw.choice([-1, 1] if function == "scan" else [-64, -4, -2, -1, 1, 2, 4, 4096]))
+        change = int(draw.choice([-1, 1] if function in ("scan", "squares") else [-64, -4, -2, -1, 1, 2, 4, 4096]))
         return np.zeros(argument.size + (change if argument.size + change >= 0 else -change), np.uint8)
     return ["text", None, np.zeros(64, np.uint8)[::2]][draw.integers(3)]
 
