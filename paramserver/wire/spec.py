@@ -54,14 +54,14 @@ BLOCKS_TO_SPREAD = 32
 would leave the links idle while the first blocks are sent, summed and replicated."""
 SPREAD_BLOCK_BYTES_MIN = 256 << 10
 SMALL_MODEL_BYTES = 8 << 20
-"""The step of a smaller model is limited by the fixed costs, so it keeps BLOCK_BYTES_DEFAULT."""
+"""The step of a smaller model is limited by the fixed costs of its blocks, which are highest with parameter groups."""
 
 
 def usual_block_bytes(parameters: int, *, grouped: bool = False) -> int:
     """The default block size. A model with parameter groups gets twice as many blocks, because its gradients usually
     arrive one layer at a time, and each layer should keep several servers busy."""
     if 4 * parameters < SMALL_MODEL_BYTES:
-        return BLOCK_BYTES_DEFAULT
+        return BLOCK_BYTES_MAX if grouped else BLOCK_BYTES_DEFAULT
     share = 4 * parameters // (BLOCKS_TO_SPREAD * (2 if grouped else 1))
     return min(BLOCK_BYTES_MAX, max(SPREAD_BLOCK_BYTES_MIN, 1 << share.bit_length() - 1))
 

@@ -14,6 +14,8 @@ _COLUMNS = 1024
 
 def fingerprint(tensor: torch.Tensor) -> Fingerprint:
     """A small value that changes with the tensor's bits. It is computed on the tensor's device."""
+    if tensor.dtype is torch.float32 and tensor.is_cpu and tensor.is_contiguous():
+        return digest([tensor.detach().numpy().data])  # The views below cost more than hashing a small tensor.
     raw = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
     return digest([raw.numpy().data]) if raw.is_cpu else checksums(raw)
 

@@ -73,7 +73,8 @@ class Gradients:
         self._buffer: Tensors | None = None
         self._views: dict[str, torch.Tensor] = {}
         self._streams = False
-        self.may_stream = watch
+        self.may_stream = watch and steps.layout.trained_blocks > 1
+        """A single block is complete only with the last gradient, so sending it early would gain nothing."""
         self.local = False
         """Inside `no_sync()`."""
         self.waiting = False
@@ -104,7 +105,6 @@ class Gradients:
 
     # --- during the backward pass
 
-    @torch.no_grad()
     def note(self, name: str, parameter: torch.Tensor) -> None:
         """Called by the backward pass, on any thread."""
         with self._lock:
@@ -266,7 +266,7 @@ class Gradients:
             if gradient is None:
                 self._views[name].zero_()
             else:
-                self._views[name].copy_(_dense(name, gradient))
+                self._views[name].copy_(_dense(name, gradient).detach())
                 if gradient.dtype is not self._parameters[name].dtype:  # `grad_dtype` allows that
                     self._out.selection.codecs.clear()
 

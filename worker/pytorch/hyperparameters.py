@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,6 +16,7 @@ from paramserver.worker.errors import InvalidArgument
 
 USE_DILOCO = "paramserver.torch.DiLoCo works with any optimizer"
 USE_ADAM = "Adam updates a paramserver.torch.Embedding as SparseAdam does"
+GROUPS_CACHED = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +68,10 @@ class Hyperparameters:
         if kind in ("adam", "adamw"):
             decoupled = bool(optimizer.param_groups[0].get("decoupled_weight_decay", kind == "adamw"))
             kind, self._unsupported["decoupled_weight_decay"] = "adamw" if decoupled else "adam", decoupled
-        self._kind = OPTIMIZERS[kind]
-        self._fields = tuple(self._kind.examples()[0].numbers())
+        of = OPTIMIZERS[kind].of
+        self._fields = fields = tuple(OPTIMIZERS[kind].examples()[0].numbers())
+        # A step reads each group several times.
+        self._spec = functools.lru_cache(GROUPS_CACHED)(lambda *values: of(dict(zip(fields, values, strict=True))))
 
     def read(self, groups: Iterable[Mapping[str, Any]]) -> list[OptimizerSpec]:
         """The current values of each group. Raises InvalidArgument for an unsupported option."""
@@ -78,7 +82,7 @@ class Hyperparameters:
             if group.get(option, allowed) != allowed:
                 raise InvalidArgument(f"{self._name}({option}={group[option]}) is not supported", USE_DILOCO)
         values = {**group, **dict(zip(("beta1", "beta2"), group.get("betas", ()), strict=False))}
-        return self._kind.of({name: float(values[_TORCH_NAMES.get(name, name)]) for name in self._fields})
+        return self._spec(*(float(values[_TORCH_NAMES.get(name, name)]) for name in self._fields))
 
 
 def check_no_state(states: Iterable[Mapping[str, Any]]) -> None:

@@ -34,7 +34,7 @@ class MeanGradients(Gradients):
         self._before_hooks: dict[str, Any] = {}
         super().__init__(*given, **options)
         self._prepare, self._timeout = prepare, timeout
-        self._streams = self.may_stream
+        self._streams = self.may_stream = self._watch
         self._queued: set[int] = set()
         """The backward passes whose end is awaited."""
         self._sealed = self._warned = False

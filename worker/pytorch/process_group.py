@@ -29,7 +29,8 @@ _meetings: Counter[str] = Counter()
 
 
 def is_sharded(tensor: Any) -> bool:
-    return any(kind.__name__ == "DTensor" for kind in type(tensor).__mro__)
+    kind = type(tensor)
+    return kind is not torch.nn.Parameter and any(base.__name__ == "DTensor" for base in kind.__mro__)
 
 
 def is_distributed(module: Any) -> bool:

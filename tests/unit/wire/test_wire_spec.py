@@ -110,6 +110,7 @@ def test_large_models_have_large_blocks() -> None:
     assert [usual_block_bytes(n) for n in (1, 8 * mib - 1, 32 * mib, 64 * mib - 1)] == [BLOCK_BYTES_DEFAULT] * 4
     assert [usual_block_bytes(n * mib) >> 10 for n in (8, 15, 16)] == [256, 256, 512]
     assert [usual_block_bytes(n * mib, grouped=True) >> 10 for n in (8, 24, 32, 64, 128)] == [256, 256, 512, 1024, 2048]
+    assert usual_block_bytes(mib, grouped=True) == BLOCK_BYTES_MAX
     assert [usual_block_bytes(n) for n in (64 * mib, PARAMETERS_MAX)] == [BLOCK_BYTES_MAX] * 2
 
 
