@@ -66,6 +66,7 @@ def test_every_call_says_that_the_process_forked() -> None:
             "Client.rounds": lambda: client.rounds("m"),
             "Client.save": lambda: client.save("m", "m.npz"),
             "Client.load": lambda: client.load("m.npz"),
+            "Client.grow": lambda: client.grow("m", {"t": 9}),
             "Client.delete": lambda: client.delete("m"),
             "Client.lock": lambda: client.lock("l"),
             "Client.barrier": lambda: client.barrier("b", parties=1, step=0),
