@@ -19,6 +19,7 @@ from flwr.common import log
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
+from paramserver.wire.checksum import digest
 from paramserver.wire.spec import NonFinite
 from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
@@ -122,7 +123,7 @@ class Durable(Strategy):
         Raises:
             InvalidArgument: An attribute of the strategy or an array cannot be stored.
             FailedPrecondition: The stored run has another strategy, other arrays or more rounds. Or clients failed,
-                and the last round has no result.
+                and the last round has no result. Or `initial_arrays` is the result of this run, and no round is left.
             RankTaken: Another ServerApp is running under this name, or has taken over.
             NonFinite: An aggregate contains NaN or infinity. The previous round stays stored.
             Unavailable: No server responds.
@@ -133,6 +134,7 @@ class Durable(Strategy):
         strategy, result = self.strategy, Result(arrays=initial_arrays)
         state = StrategyState(strategy, {"train_config": train, "evaluate_config": evaluate}, self._ignore)
         about = {"format": FORMAT, "strategy": state.kind, "shapes": _shapes(initial_arrays)}
+        about["initial"] = _digest(initial_arrays)
         log(INFO, "Starting %s, stored as %r:", state.kind, self.name)
         strategy.summary()
         with self._connected() as client, self._publisher(client) as publisher:
@@ -207,7 +209,10 @@ class Durable(Strategy):
     def _resume(
         self, client: Client, about: dict[str, Any], num_rounds: int, state: StrategyState, result: Result
     ) -> int | None:
-        """Restore `state` and `result`, and return the stored round. None if the run is new."""
+        """Restore `state` and `result`, and return the stored round. None if the run is new.
+
+        `about` takes over the stored digest of the initial arrays, or None if the run has none.
+        """
         if not (published := client.describe(self.name).published):
             return None
         weights = Subscriber(client, self.name).pull(version=published[-1].version)
@@ -218,8 +223,19 @@ class Durable(Strategy):
             cause = f"{self.name!r} has completed {weights.version} rounds, and num_rounds is {num_rounds}"
             raise FailedPrecondition(cause, "raise num_rounds, or use another name for a new run")
         assert stored is not None
+        arrays = ArrayRecord({key: Array(weights[key]) for key in stored["order"]})
+        if stored.get("initial") not in (None, about["initial"]):
+            # Other values are usual after a restart, because a model's initialization is often not seeded.
+            if weights.version == num_rounds and about["initial"] == _digest(arrays):
+                raise FailedPrecondition(
+                    f"initial_arrays is the result of {self.name!r}, which has completed all {num_rounds} rounds",
+                    "num_rounds includes the stored rounds, so raise it, or use another name for a second phase",
+                )
+            text = "Ignoring initial_arrays, which differs from the stored run's: %r resumes after round %s of %s"
+            log(WARNING, f"{text}; use another name for a new run", self.name, weights.version, num_rounds)
+        about["initial"] = stored.get("initial")
         state.restore(stored["state"])
-        result.arrays = ArrayRecord({key: Array(weights[key]) for key in stored["order"]})
+        result.arrays = arrays
         for one in HISTORIES:
             setattr(result, one, stored["histories"][one])
         log(INFO, "Resuming %r after round %s", self.name, weights.version)
@@ -280,6 +296,10 @@ def _numpy(key: str, array: Array) -> Any:
 
 def _shapes(arrays: ArrayRecord) -> dict[str, str]:
     return {key: f"{array.dtype} {tuple(array.shape)}" for key, array in arrays.items()}
+
+
+def _digest(arrays: ArrayRecord) -> bytes:
+    return digest(_numpy(key, arrays[key]).tobytes() for key in sorted(arrays))
 
 
 def _mismatch(stored: dict[str, Any] | None, given: dict[str, Any]) -> str:

@@ -245,6 +245,23 @@ def test_a_finished_run_can_be_extended_with_other_settings(servers, caplog):
     assert "strategy.eta differs" in caplog.text
 
 
+def test_a_second_phase_under_the_same_name_is_rejected(client):
+    durable = Durable(flwr.FedAvg(), "phases", servers=client)
+    first = durable.start(Grid(), regression.initial(), 1, train_config=ConfigRecord({"lr": 0.05}))
+    with pytest.raises(FailedPrecondition, match="initial_arrays is the result of 'phases'"):
+        start(durable, arrays=first.arrays, rounds=1)
+    assert start(durable, arrays=first.arrays, rounds=2)[0] == start(flwr.FedAvg(), rounds=2)[0]
+
+
+def test_other_initial_values_are_ignored_with_a_warning(client, caplog):
+    other = ArrayRecord({**regression.initial(), "w": Array(np.ones(8, np.float32))})
+    for arrays, rounds, warns in (None, 1, False), (other, 1, True), (other, 2, True), (None, 2, False):
+        caplog.clear()
+        found = start(Durable(flwr.FedAvg(), "trials", servers=client), arrays=arrays, rounds=rounds)
+        assert found[0] == start(flwr.FedAvg(), rounds=rounds)[0]
+        assert ("Ignoring initial_arrays" in caplog.text) == warns
+
+
 def test_another_strategy_or_other_arrays_are_rejected_and_change_nothing(client):
     start(Durable(flwr.FedAdam(), "taken", servers=client))
     before = client.describe("taken").published
