@@ -184,7 +184,7 @@ def _smallest(source: Contents, names: Sequence[str], fraction: float) -> dict[s
     """Flat masks of the smallest elements of these tensors together. A threshold per tensor would cost far more
     accuracy, mostly in the small first layer. Ties go to the earlier elements, so that exports are reproducible."""
     ends = np.cumsum([0, *(math.prod(source.tensors[name][1]) for name in names)])
-    if not (count := int(fraction * ends[-1])):
+    if not (count := round(fraction * int(ends[-1]))):
         return {}
     sizes = np.concatenate([np.abs(source[name]).reshape(-1) for name in names])
     threshold = np.partition(sizes, count - 1)[count - 1]

@@ -64,7 +64,7 @@ def test_the_reported_error_is_that_of_the_loaded_weights(path, dtype, prune):
     assert np.array_equal(loaded["ids"], arrays["ids"])
     assert np.count_nonzero(loaded["bias"]) == 7
     assert np.count_nonzero(loaded["conv"] == 0) >= reports["conv"].pruned
-    assert sum(one.pruned for one in reports.values()) == int(prune * (315 + 99 + 99 + 78 + 16 + 36))
+    assert sum(one.pruned for one in reports.values()) == round(prune * (315 + 99 + 99 + 78 + 16 + 36))
 
 
 @pytest.mark.parametrize("tied", [None, [("wte", "head")]], ids=["published", "trained"])
@@ -96,6 +96,11 @@ def test_tensors_that_are_equal_by_chance_are_not_tied(path):
 def test_pruning_removes_exactly_the_smallest_elements_even_with_ties(path):
     exported({"v": np.array([[3.0, -1, 1, 1]]), "w": np.array([[-4, 1, 0.5, 2]])}, path, None, 0.5)
     assert [one.tolist() for one in paramserver.load_weights(path).values()] == [[[3, 0, 0, 0]], [[-4, 1, 0, 2]]]
+
+
+@pytest.mark.parametrize(("fraction", "size", "count"), [(0.37, 810, 300), (0.29, 100, 29), (0.5, 5, 2), (0.5, 7, 4)])
+def test_the_number_of_pruned_elements_is_rounded_as_in_pytorch(path, fraction, size, count):
+    assert exported({"w": normal(1, size)}, path, None, fraction)["w"].pruned == count
 
 
 @pytest.mark.parametrize(("dtype", "share"), [(None, 0.54), ("bf16", 0.29), ("int8", 0.17)])
