@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.errors import FailedPrecondition, NonFinite
+from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NonFinite
 from paramserver.worker.futures import Future
 from paramserver.worker.model_steps import Handover
 from paramserver.worker.pytorch.fingerprint import fingerprint, same
@@ -25,6 +25,11 @@ log = logging.getLogger("paramserver")
 IRREGULAR = (
     "a step had several backward passes outside no_sync(), a non-finite or discarded gradient, or hyperparameters that "
     "changed after backward()"
+)
+GATHER = (
+    "with local_update=True, backward() waits for all ranks, but a rank with a non-finite or discarded gradient, or "
+    "several backward passes outside no_sync(), sends only in step(); if that rank is blocked in gather(), call "
+    "gather() after step()"
 )
 
 
@@ -115,8 +120,15 @@ class MeanGradients(Gradients):
             self.irregular = True
             return
         self._sealed = True
+        try:
+            means = self._steps.mean_gradients(opened, self._timeout)
+        except DeadlineExceeded as error:
+            self._cause = "backward() timed out"
+            explained = DeadlineExceeded(error.cause, GATHER)
+            explained.why = error.why
+            raise explained from None
         self._cause = "it was skipped, or the servers had applied a part of it before a restart"
-        for name, mean in self._steps.mean_gradients(opened, self._timeout):
+        for name, mean in means:
             parameter = self._weights[name]
             if parameter.grad is None:
                 parameter.grad = torch.empty_like(parameter)

@@ -7,7 +7,7 @@ import torch
 from torch.utils.checkpoint import checkpoint
 
 import paramserver
-from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite
+from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.worker.push.local_update import LocalStep
 from tests.adapters.torch.ranks import Job, Net, assert_equal, groups_of, loss_of
 
@@ -173,6 +173,15 @@ def test_an_irregular_step_has_the_bits_of_a_run_without_overlap(servers, caplog
     with caplog.at_level(logging.WARNING):
         assert_as_without_overlap(servers, one_step)
     assert NOT_THE_MEAN in caplog.text
+
+
+def test_a_timeout_in_backward_names_a_gather_before_the_step_as_a_cause(servers):
+    job, net = Job(servers, 2), Net()
+    with job.wrap(torch.optim.AdamW(net.parameters()), net, local_update=True) as optimizer:
+        optimizer._participant.gradients._timeout = 0.2  # only this wait is short; rank 1 never sends
+        with pytest.raises(DeadlineExceeded, match=r"backward\(\) waits for.*gather\(\) after step\(\)") as raised:
+            loss_of(net, 0).backward()
+        assert raised.value.why
 
 
 def test_layers_that_run_in_another_order_on_each_rank(servers):
