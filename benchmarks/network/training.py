@@ -80,5 +80,5 @@ PARTS: Mapping[str, Callable[[], list[Row]]] = {
     "training-short": lambda: measure(SEPARATE, 0.5, LOCAL, REMOTE),
     "training-long": lambda: measure(SEPARATE, 4, LOCAL, REMOTE),
     "training-colocated": lambda: measure(COLOCATED, 1.5, LOCAL, REMOTE),
-    "training-eight": lambda: measure(EIGHT, 1.5, LOCAL),
+    "training-eight": lambda: measure(EIGHT, 1.5, REMOTE),
 }
