@@ -150,7 +150,7 @@ def on_hosts(quick: bool) -> dict[str, Any]:
         "workload": f"{HOSTS} hosts with links of {MBIT} Mbit/s; {row['workload']}",
         "settings": {
             "paramserver": "paramserver launch --hosts --no-tls with warm restarts and a server on each host (3 "
-            "replicas, fsync), DistributedOptimizer with local_update=True, max_grad_norm and track()",
+            "replicas, fsync), DistributedOptimizer with max_grad_norm and track()",
             "DDP": f"one {DDP}, 12 buckets; {CHECKPOINTS}, to a disk that all hosts read without using their links",
         },
     }
