@@ -42,7 +42,8 @@ def on_paramserver(net: torch.nn.Module, settings: Settings, rank: int) -> Steps
     from paramserver.torch import DistributedOptimizer  # here, so that DDP's restarts do not pay for the import
 
     loader = workload.loader(rank, settings)
-    with DistributedOptimizer(workload.adamw(net), net, name=MODEL, max_grad_norm=MAX_GRAD_NORM) as optimizer:
+    adamw, store = workload.adamw(net), settings.network != "pretrained"
+    with DistributedOptimizer(adamw, net, name=MODEL, max_grad_norm=MAX_GRAD_NORM, store_frozen=store) as optimizer:
         scheduler = workload.schedule(optimizer, settings.steps)
         optimizer.track(scheduler=scheduler, loader=loader)
         batches = workload.batches(loader, optimizer.model.step)
