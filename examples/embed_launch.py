@@ -18,7 +18,7 @@ RANK, RANKS = int(os.environ.get("PARAMSERVER_RANK", "0")), int(os.environ.get("
 
 
 def main(steps: int, name: str) -> None:
-    with paramserver.connect() as client:  # servers and session file are in the environment as well
+    with paramserver.connect(timeout=60) as client:  # servers and session file are in the environment as well
         model = client.model(
             name,
             {"w": (FEATURES,)},
@@ -34,7 +34,7 @@ def main(steps: int, name: str) -> None:
             random = np.random.default_rng([SEED, RANK, step])  # a restarted worker draws the same batch again
             x = random.standard_normal((BATCH, FEATURES), dtype=np.float32)
             error = x @ (weights["w"] - np.arange(FEATURES, dtype=np.float32))
-            weights = model.push_pull({"w": x.T @ error / BATCH}, step=step).result(timeout=60)
+            weights = model.push_pull({"w": x.T @ error / BATCH}, step=step).result()
         print(f"step {model.step}, digest {weights.digest()}, w[1] = {weights['w'][1]:.4f}")
 
 

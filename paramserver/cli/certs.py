@@ -53,7 +53,9 @@ def hosts(text: str) -> tuple[str, ...]:
 FLAGS = (
     Flag("DIR", "output directory; created if missing", flags.path, required=True),
     Flag("--hosts", "the nodes' hosts as in --members, without ports", hosts, metavar="HOST,...", required=True),
-    Flag("--also", "shared names of all nodes, such as a load balancer [none]", hosts, metavar="HOST,..."),
+    Flag(
+        "--also", "shared names of all nodes, such as a load balancer [none]", hosts, metavar="HOST,...", repeats=True
+    ),
     Flag("--days", "validity of the certificates; the CA is valid for ten years", flags.integer(1, 3650), 365, "DAYS"),
     Flag("--new-ca", "create a new CA; previous CAs stay trusted"),
     Flag("--drop-old-ca", "trust only the newest CA; use this after every machine has the new files"),

@@ -34,7 +34,7 @@ FLAGS = (
     Flag("--prune", "set this fraction of all matrix elements, those of smallest magnitude, to zero", _fraction, 0.0,
          "FRACTION"),
     Flag("--keep", "leave the tensors that match these patterns unchanged, such as '*embed*,head.*'", flags.text_value,
-         metavar="PATTERN,..."),
+         metavar="PATTERN,...", repeats=True),
     Flag("--version", "the step or published version; a future one is awaited (default: the newest)",
          flags.integer(0, 2**62 - 1), metavar="VERSION"),
     TIMEOUT,

@@ -42,6 +42,8 @@ class Flag(NamedTuple):
     """The heading under which `--help` lists the flag."""
     describe_default: Callable[[], str] | None = None
     """For a default that other code declares and applies. Only `--help` calls it, so it may import that code."""
+    repeats: bool = False
+    """The value is a comma-separated list, and repeating the flag extends it. Otherwise the last value counts."""
 
     @property
     def key(self) -> str:
@@ -93,6 +95,12 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
         return f"{action.help} (default {default})" if default else action.help
 
 
+class _Extend(argparse.Action):
+    def __call__(self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: Any = None) -> None:
+        given = [one for one in (getattr(namespace, self.dest), values) if one is not None]
+        setattr(namespace, self.dest, NO_VALUE if NO_VALUE in given else ",".join(given))
+
+
 def add(parser: argparse.ArgumentParser, flags: Sequence[Flag]) -> None:
     titles = dict.fromkeys(flag.section for flag in flags if flag.section)
     sections = {title: parser.add_argument_group(title) for title in titles}
@@ -106,9 +114,8 @@ def add(parser: argparse.ArgumentParser, flags: Sequence[Flag]) -> None:
             shown = f" (required, or {flag.environment} in the environment)" if flag.environment else " (required)"
         text = (flag.help + shown).replace("%", "%%")
         names = [flag.short, flag.name] if flag.short else [flag.name]
-        action = section.add_argument(
-            *names, nargs="?", const=NO_VALUE, default=None, metavar=flag.metavar or flag.key.upper(), help=text
-        )
+        store, metavar = _Extend if flag.repeats else "store", flag.metavar or flag.key.upper()
+        action = section.add_argument(*names, action=store, nargs="?", const=NO_VALUE, metavar=metavar, help=text)
         vars(action)["describe_default"] = flag.describe_default
 
 

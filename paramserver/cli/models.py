@@ -35,7 +35,11 @@ FILE = Flag("PATH", "a .safetensors or .npz checkpoint", flags.path, metavar="PA
 NAME = Flag("--name", "the name to load it under (default: the saved name)", flags.name_value, metavar="NAME")
 WEIGHTS_ONLY = Flag("--weights-only", "write only weights and buffers, for load_state_dict(..., strict=True)")
 MAX_ROWS = Flag(
-    "--max-rows", "higher row limits of tables, separated by commas", table_usage.row_limits, metavar="TABLE=ROWS"
+    "--max-rows",
+    "higher row limits of tables, separated by commas",
+    table_usage.row_limits,
+    metavar="TABLE=ROWS",
+    repeats=True,
 )
 YES = Flag("--yes", "do not ask for confirmation")
 FORCE = Flag("--force", "delete the model even if workers hold ranks")

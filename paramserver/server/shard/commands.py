@@ -170,7 +170,8 @@ class LoadRows:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReviseTables:
-    """Switch the tables to the revised rules, and raise the `max_rows` of each to at least the given number."""
+    """Switch the tables to the revised rules, and raise the `max_rows` of each to at least the given number
+    (T5 revised-together)."""
 
     model: int
     generation: int

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli import entry, flags, server
+from paramserver.cli import entry, export, flags, server
 from paramserver.cli.flags import Flag
 from paramserver.server import config, defaults
 
@@ -167,3 +167,11 @@ def test_every_server_setting_has_one_flag() -> None:
     settings = [field.name for field in fields(config.NodeConfig) if field.name != "tls"]
     assert sorted(server.KEYS) == sorted(settings + tls)
     assert flags.TLS[0] in server.FLAGS, "the entry point recognizes commands with certificates by this flag"
+
+
+def test_a_repeated_list_flag_keeps_all_its_values() -> None:
+    parser = argparse.ArgumentParser()
+    flags.add(parser, export.FLAGS)
+    parsed = parser.parse_args(["--keep", "a,b", "--keep", "c", "--version", "1", "--version", "2"])
+    assert (parsed.keep, parsed.version) == ("a,b,c", "2")
+    assert parser.parse_args(["--keep", "--keep", "c"]).keep == flags.NO_VALUE
