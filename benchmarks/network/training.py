@@ -17,7 +17,7 @@ from benchmarks.peers.environment import interpreter
 from paramserver.lab.hosts import INTERFACE, Hosts
 
 DDP, LOCAL, REMOTE = "ddp", "local update", "server update"
-WARM_UP, STEPS, TRIAL_STEPS = 2, 6, 2
+WARM_UP, STEPS, TRIAL_STEPS = 2, 5, 1
 BUCKETS_MB = (1, 2.5, 6)
 """The model stands for one that is ten times as large, so 2.5 corresponds to DDP's default."""
 SEPARATE = Setting(workers=4, servers=6, model_mb=24, mbit=120)

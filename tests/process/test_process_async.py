@@ -95,7 +95,7 @@ def push_to_first_group(cluster, client, name, rank, step):
     with raw_client.Client(cluster, "half").open_session() as raw:
         model = raw.call("DescribeModel", pb.DescribeModelRequest(name=name))
         claim, shard = raw.claim_rank(model, rank), model.shards[0]
-        blocks = range(shard.first_block, shard.first_block + shard.blocks)
+        blocks = range(shard.first_block, BLOCKS, shard.stride)
 
         def push(_):
             stream = raw.ranked(model, shard.group, rank, claim)

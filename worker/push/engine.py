@@ -330,7 +330,8 @@ class Engine:
                 for pusher in self._pushers.values():
                     pusher.drop()
                 await self._held().claim_again()
-                self._check_held(flight)
+                if flight.local is None:  # Otherwise all servers hold, and a resumed step may be partly applied.
+                    self._check_held(flight)
             # If the other ranks made the step without this one, `begin` finds that out again.
             for task in self._finishing:
                 task.cancel()

@@ -22,6 +22,7 @@ SPEC = paramserver.Spec(
     paramserver.momentum(1.0),
     param_groups=[{"params": ["t0"], "lr": 0.5}],
     buffers=["count"],
+    block_bytes=1 << 20,
 ).named("grouped")
 MODEL = {"model": 1, "generation": 1}
 
