@@ -21,8 +21,8 @@ def run(seed: int) -> Report:
     return run_one(seed, kind=TABLES)
 
 
-def reach(case: str, first_seed: int) -> None:
-    for seed in range(first_seed, first_seed + SEEDS_MAX):
+def reach(case: str, first_seed: int, seeds: int = SEEDS_MAX) -> None:
+    for seed in range(first_seed, first_seed + seeds):
         report = run(seed)
         report.raise_if_failed()
         if report.counts.get(case):
@@ -80,4 +80,4 @@ def test_many_seeds() -> None:
     for seed in range(120):
         run(seed).raise_if_failed()
     for case in ("updates of rows held", "lookups of an old pinned version", "snapshots with pieces", "parts skipped"):
-        reach(case, 0)
+        reach(case, 0, 240)
