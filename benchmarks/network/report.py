@@ -8,12 +8,12 @@ from typing import Any
 
 from benchmarks.common.markdown import grid, sourced
 from benchmarks.common.results import stored
-from benchmarks.network import sizing
+from benchmarks.network import sizing, training
 from benchmarks.network.steps import DEFAULT_BLOCKS, GLOO, OURS, TCP, TLS, UNCONTROLLED, Row
 
 Result = dict[str, Any]
 COMPARED = ("4x3", "4x6", "8x8")
-VARIANTS = {OURS: "Standard", TLS: "TLS", DEFAULT_BLOCKS: "Default blocks of 1 MiB", UNCONTROLLED: "No window limits"}
+VARIANTS = {OURS: "Standard", TLS: "TLS", DEFAULT_BLOCKS: "Blocks of 1 MiB", UNCONTROLLED: "No window limits"}
 
 
 def find(result: Result, system: str, workers: int, servers: int | None = None) -> list[Row]:
@@ -43,6 +43,27 @@ def steps(result: Result) -> str:
         times = (ours, find(result, GLOO, workers)[0], find(result, TCP, workers, servers)[0])
         ratios = (speed_against_gloo(result, ours), sizing.limit(workers, servers) / transfers(ours))
         lines.append((f"{workers}, {servers}", ours["mbit"], *map(_spread, times), *(f"{one:.2f}" for one in ratios)))
+    return sourced(grid(head, lines), result)
+
+
+def speed_against_ddp(result: Result, part: str, name: str) -> float:
+    rows = {row["training"]: row for row in result["parts"][part]}
+    return transfers(rows[training.DDP]) / transfers(rows[name])
+
+
+def whole_steps(result: Result) -> str:
+    head = ("Workers, servers", "Mbit/s", "Compute", "DDP", "Default", "Speed", "`local_update`", "Speed")
+    lines = []
+    for part in filter(result["parts"].__contains__, training.PARTS):
+        rows = {row["training"]: row for row in result["parts"][part]}
+        ddp = rows[training.DDP]
+        place = f"{ddp['workers']}, {ddp['servers']}" + " on the workers' hosts" * ddp["colocated"]
+        line = [place, ddp["mbit"], ddp["compute"], _spread(ddp)]
+        for name in (training.REMOTE, training.LOCAL):
+            line += (
+                [_spread(rows[name]), f"{speed_against_ddp(result, part, name):.2f}"] if name in rows else [None] * 2
+            )
+        lines.append(line)
     return sourced(grid(head, lines), result)
 
 
@@ -97,6 +118,7 @@ def large(_: Result) -> str:
 
 
 BLOCKS: dict[str, Callable[[Result], str]] = {
+    "training": whole_steps,
     "steps": steps,
     "variants": variants,
     "disturbances": disturbances,
