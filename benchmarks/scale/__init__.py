@@ -1,0 +1,1 @@
+"""Many ranks, large models and clusters that resize: `python -m benchmarks.scale`."""
