@@ -964,10 +964,12 @@ class CreateModelRequest(google.protobuf.message.Message):
     SPEC_FIELD_NUMBER: builtins.int
     SECRET_FIELD_NUMBER: builtins.int
     STRIPES_FIELD_NUMBER: builtins.int
+    SHIFTS_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
     stripes: builtins.bool
+    shifts: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     def __init__(
@@ -978,9 +980,10 @@ class CreateModelRequest(google.protobuf.message.Message):
         spec: global___ModelSpec | None = ...,
         secret: builtins.bytes = ...,
         stripes: builtins.bool = ...,
+        shifts: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["secret", b"secret", "sequence", b"sequence", "session", b"session", "spec", b"spec", "stripes", b"stripes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "stripes", b"stripes"]) -> None: ...
 
 global___CreateModelRequest = CreateModelRequest
 
@@ -1821,11 +1824,13 @@ class LoadModelRequest(google.protobuf.message.Message):
     STEP_FIELD_NUMBER: builtins.int
     RATES_FIELD_NUMBER: builtins.int
     STRIPES_FIELD_NUMBER: builtins.int
+    SHIFTS_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
     step: builtins.int
     stripes: builtins.bool
+    shifts: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -1840,9 +1845,10 @@ class LoadModelRequest(google.protobuf.message.Message):
         step: builtins.int = ...,
         rates: collections.abc.Iterable[global___RateFrom] | None = ...,
         stripes: builtins.bool = ...,
+        shifts: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
 
 global___LoadModelRequest = LoadModelRequest
 
@@ -4162,6 +4168,7 @@ class NodeStatus(google.protobuf.message.Message):
     KERNELS_FIELD_NUMBER: builtins.int
     AWAITED_FIELD_NUMBER: builtins.int
     MEMORY_CAPACITY_FIELD_NUMBER: builtins.int
+    CAN_REBALANCE_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     cluster: builtins.bytes
@@ -4182,6 +4189,8 @@ class NodeStatus(google.protobuf.message.Message):
     """numpy, or the C extension's instruction set; empty from older servers"""
     memory_capacity: builtins.int
     """bytes that the machine and the server's cgroup allow; 0: unknown"""
+    can_rebalance: builtins.bool
+    """false from older servers"""
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupState]: ...
     @property
@@ -4239,8 +4248,9 @@ class NodeStatus(google.protobuf.message.Message):
         kernels: builtins.str = ...,
         awaited: collections.abc.Iterable[global___AwaitedRanks] | None = ...,
         memory_capacity: builtins.int = ...,
+        can_rebalance: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "protocol", b"protocol", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "protocol", b"protocol", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 
@@ -4498,6 +4508,34 @@ class TransferTo(google.protobuf.message.Message):
 global___TransferTo = TransferTo
 
 @typing.final
+class Rebalance(google.protobuf.message.Message):
+    """One round of a rebalance. Repeat the request until the response is `settled`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DRAIN_FIELD_NUMBER: builtins.int
+    DRAIN_ONLY_FIELD_NUMBER: builtins.int
+    ALLOW_SHARED_ZONES_FIELD_NUMBER: builtins.int
+    drain_only: builtins.bool
+    """move nothing but their replicas"""
+    allow_shared_zones: builtins.bool
+    """continue if one zone must hold a majority of a group"""
+    @property
+    def drain(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """nodes to empty"""
+
+    def __init__(
+        self,
+        *,
+        drain: collections.abc.Iterable[builtins.int] | None = ...,
+        drain_only: builtins.bool = ...,
+        allow_shared_zones: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_shared_zones", b"allow_shared_zones", "drain", b"drain", "drain_only", b"drain_only"]) -> None: ...
+
+global___Rebalance = Rebalance
+
+@typing.final
 class ReshapeRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -4512,6 +4550,7 @@ class ReshapeRequest(google.protobuf.message.Message):
     MOVE_FIELD_NUMBER: builtins.int
     CANCEL_FIELD_NUMBER: builtins.int
     TRANSFER_FIELD_NUMBER: builtins.int
+    REBALANCE_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     """with the session: once, however often it is sent"""
@@ -4532,6 +4571,8 @@ class ReshapeRequest(google.protobuf.message.Message):
     def cancel(self) -> global___CancelMove: ...
     @property
     def transfer(self) -> global___TransferTo: ...
+    @property
+    def rebalance(self) -> global___Rebalance: ...
     def __init__(
         self,
         *,
@@ -4546,10 +4587,11 @@ class ReshapeRequest(google.protobuf.message.Message):
         move: global___MoveReplica | None = ...,
         cancel: global___CancelMove | None = ...,
         transfer: global___TransferTo | None = ...,
+        rebalance: global___Rebalance | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "kind", b"kind", "move", b"move", "remove", b"remove", "replace", b"replace", "transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "dry_run", b"dry_run", "kind", b"kind", "move", b"move", "remove", b"remove", "replace", b"replace", "secret", b"secret", "sequence", b"sequence", "session", b"session", "transfer", b"transfer"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["add", "remove", "replace", "drain", "move", "cancel", "transfer"] | None: ...
+    def HasField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "transfer", b"transfer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "dry_run", b"dry_run", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "secret", b"secret", "sequence", b"sequence", "session", b"session", "transfer", b"transfer"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["add", "remove", "replace", "drain", "move", "cancel", "transfer", "rebalance"] | None: ...
 
 global___ReshapeRequest = ReshapeRequest
 
@@ -4809,6 +4851,16 @@ class ReshapeResponse(google.protobuf.message.Message):
     STEPS_FIELD_NUMBER: builtins.int
     ARITHMETIC_FIELD_NUMBER: builtins.int
     MOVES_FIELD_NUMBER: builtins.int
+    SETTLED_FIELD_NUMBER: builtins.int
+    MOVES_LEFT_FIELD_NUMBER: builtins.int
+    WAITING_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: builtins.int
+    settled: builtins.bool
+    """of a rebalance: nothing is left to do"""
+    moves_left: builtins.int
+    """of a rebalance: moves of later rounds"""
+    waiting: builtins.str
+    """of a rebalance: why the next round cannot start yet"""
     @property
     def steps(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     @property
@@ -4817,14 +4869,22 @@ class ReshapeResponse(google.protobuf.message.Message):
     def moves(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """begun; they go on by themselves, whoever leads group 0"""
 
+    @property
+    def outcome(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """of a rebalance: what each node holds at the end"""
+
     def __init__(
         self,
         *,
         steps: collections.abc.Iterable[builtins.str] | None = ...,
         arithmetic: collections.abc.Iterable[builtins.str] | None = ...,
         moves: collections.abc.Iterable[builtins.int] | None = ...,
+        settled: builtins.bool = ...,
+        moves_left: builtins.int = ...,
+        waiting: builtins.str = ...,
+        outcome: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["arithmetic", b"arithmetic", "moves", b"moves", "steps", b"steps"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["arithmetic", b"arithmetic", "moves", b"moves", "moves_left", b"moves_left", "outcome", b"outcome", "settled", b"settled", "steps", b"steps", "waiting", b"waiting"]) -> None: ...
 
 global___ReshapeResponse = ReshapeResponse
 
