@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import shutil
 import socket
 import tempfile
@@ -58,14 +59,17 @@ class SocketFolder:
     """Paths for sockets: in `folder`, or if that makes them too long, in a folder of their own with a short name."""
 
     def __init__(self, folder: Path) -> None:
-        self._own = len(os.fsencode(folder)) + 32 > PATH_BYTES_MAX
-        self.folder = Path(tempfile.mkdtemp(prefix="ps-")) if self._own else folder
-        # Also when nobody gets to call `close`: Ctrl-C may come while the cluster is being put together.
-        self._remove = weakref.finalize(self, shutil.rmtree, self.folder, True) if self._own else None
+        self.folder, self._remove = folder, None
+        if len(os.fsencode(folder)) + 32 > PATH_BYTES_MAX:
+            # The removal is registered before the directory exists, because Ctrl-C may arrive between any two lines.
+            self.folder = Path(tempfile.gettempdir(), f"ps-{secrets.token_urlsafe(6)}")
+            self._remove = weakref.finalize(self, shutil.rmtree, self.folder, True)
+            self.folder.mkdir(mode=0o700)
 
     def path(self, name: str) -> str:
         return str(self.folder / f"{name}.socket")
 
     def close(self) -> None:
         if self._remove is not None:
-            self._remove()
+            shutil.rmtree(self.folder, ignore_errors=True)  # if this is interrupted, the finalizer completes it
+            self._remove.detach()

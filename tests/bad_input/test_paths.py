@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import socket
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -88,6 +90,22 @@ def test_a_folder_whose_name_is_no_utf_8_takes_sockets(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(sockets.path("a"))
     sockets.close()
+
+
+def test_ctrl_c_just_after_the_socket_directory_is_created_leaves_nothing(tmp_path, monkeypatch):
+    mkdir = os.mkdir
+
+    def interrupted(*arguments):
+        mkdir(*arguments)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", str(tmp_path))
+        patch.setattr(os, "mkdir", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            SocketFolder(tmp_path / ("long" * 30))
+    gc.collect()
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_no_flag_takes_a_path_as_plain_text() -> None:
