@@ -94,6 +94,10 @@ test-torch: $(TORCH_STAMP) ## The adapters for PyTorch and Keras, on real server
 test-frameworks: $(TORCH_STAMP) ## The Transformers, Lightning and Accelerate integrations, on real servers (in .venv-torch)
 	@tools/test_frameworks.sh $(ARGS)
 
+.PHONY: test-cuda
+test-cuda: $(if $(CUDA_PYTHON),,$(TORCH_STAMP)) ## The main PyTorch tests on cuda:1, which is simulated with a CPU build of PyTorch (in .venv-torch)
+	@CUDA_PYTHON='$(CUDA_PYTHON)' tools/test_cuda.sh $(ARGS)
+
 .PHONY: test-engines
 test-engines: $(PEERS_STAMP) ## Workers that Ray and torchrun start, killed and started again (in .venv-peers; two minutes)
 	@tools/test_engines.sh $(ARGS)

@@ -1,4 +1,4 @@
-"""Processes of `torch.distributed` on gloo that run the functions of a test module, so that PyTorch loads only once."""
+"""Processes of `torch.distributed` that run the functions of a test module, so that PyTorch loads only once."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
 
+from tests.adapters import devices
+
+# isort: split
 import torch
 import torch.distributed as dist
 
@@ -34,7 +37,9 @@ def own_group(layout):
 
 def _serve(rank, size, store, pipe):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    dist.init_process_group("gloo", f"file://{store}", timedelta(seconds=100), size, rank)
+    if devices.CUDA:
+        torch.cuda.set_device(devices.of_process(rank))
+    dist.init_process_group(devices.backend(size), f"file://{store}", timedelta(seconds=100), size, rank)
     groups()
     while True:
         module, name, arguments = plain_data.loads(pipe.recv_bytes())

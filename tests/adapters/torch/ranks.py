@@ -6,11 +6,13 @@ import contextlib
 import itertools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import torch
 
 from paramserver import LINEARIZABLE
 from paramserver.torch import DistributedOptimizer
+from tests.adapters.devices import DEVICE
 
 _names = itertools.count()
 
@@ -26,7 +28,9 @@ class Job:
         return DistributedOptimizer(optimizer, net, **{**given, "block_bytes": 4096, **options})
 
     def run(self, train: Callable[[int], object]) -> list:
-        with ThreadPoolExecutor(self.ranks) as pool:
+        # Threads share autograd's thread of a device, where a rank that waits in backward() would block the others.
+        on_own_thread = partial(torch.autograd.set_multithreading_enabled, False)
+        with ThreadPoolExecutor(self.ranks, initializer=on_own_thread) as pool:
             return list(pool.map(train, range(self.ranks)))
 
 
@@ -42,6 +46,7 @@ class Net(torch.nn.Module):
         draw = torch.Generator().manual_seed(seed)
         for parameter in self.parameters():
             parameter.data = torch.randn(parameter.shape, generator=draw) / 4
+        self.to(DEVICE)
 
     def forward(self, x: torch.Tensor, branch: bool = True) -> torch.Tensor:
         x = self.norm(self.first(x).tanh())
@@ -55,7 +60,7 @@ def groups_of(net: torch.nn.Module) -> list[dict]:
 
 
 def loss_of(net: torch.nn.Module, step: int, rank: int = 0, **options) -> torch.Tensor:
-    x = torch.randn(8, 40, generator=torch.Generator().manual_seed(100 * step + rank))
+    x = torch.randn(8, 40, generator=torch.Generator().manual_seed(100 * step + rank)).to(DEVICE)
     return (net(x, **options) - x).square().mean()
 
 

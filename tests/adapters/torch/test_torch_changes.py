@@ -12,6 +12,7 @@ import torch
 import paramserver
 from paramserver import errors
 from paramserver.worker.pytorch.fingerprint import checksums, same
+from tests.adapters.devices import CUDA, DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, loss_of, servers_step, step_once
 
 FORMS = {
@@ -44,15 +45,16 @@ def test_gradients_are_sent_during_the_backward_pass_and_applied_in_step(servers
 
 GRADIENT_CHANGES = {
     "data": lambda net: net.first.bias.grad.data.clamp_(-1e-3, 1e-3),
-    "numpy": lambda net: net.first.bias.grad.numpy().fill(0),
+    "numpy": lambda net: net.first.bias.grad.data.zero_() if CUDA else net.first.bias.grad.numpy().fill(0),
     "clipping": lambda net: torch.nn.utils.clip_grad_norm_(net.parameters(), 1e-3),
-    "replaced": lambda net: setattr(net.first.bias, "grad", torch.ones(40)),
+    "replaced": lambda net: setattr(net.first.bias, "grad", torch.ones(40, device=DEVICE)),
 }
 
 
 @both_forms
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.parametrize("change", GRADIENT_CHANGES.values(), ids=GRADIENT_CHANGES)
+@pytest.mark.cuda
 def test_a_changed_gradient_raises_and_training_can_continue(servers, form, change, late):
     net, reference = Net(), Net()
     with Job(servers).wrap(*form(net)) as optimizer:
@@ -86,7 +88,7 @@ def other_rate(net, optimizer):
 
 
 def scaled(net, optimizer):
-    scaler = torch.amp.GradScaler("cpu")
+    scaler = torch.amp.GradScaler(DEVICE)
     optimizer.zero_grad()
     scaler.scale(loss_of(net, 7)).backward()
     scaler.step(optimizer)
@@ -94,6 +96,7 @@ def scaled(net, optimizer):
 
 @both_forms
 @pytest.mark.parametrize("finish", [second_pass, other_batch, other_rate, scaled])
+@pytest.mark.cuda
 def test_a_step_that_was_sent_early_is_withdrawn_when_it_turns_out_differently(servers, form, finish):
     """Only rank 0 withdraws, unless the rate changes; rank 1 must send its gradient again."""
     job = Job(servers, 2)
@@ -124,11 +127,12 @@ def test_a_step_that_was_sent_early_is_withdrawn_when_it_turns_out_differently(s
 
 
 @both_forms
+@pytest.mark.cuda
 def test_the_usual_gradscaler_loop(servers, form):
     net, reference = Net(), Net()
     with Job(servers).wrap(*form(net)) as ours:
         for module, optimizer in ((net, ours), (reference, torch.optim.SGD(reference.parameters(), 0.1))):
-            scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+            scaler = torch.amp.GradScaler(DEVICE, growth_interval=2)
             for step in range(5):
                 optimizer.zero_grad()
                 scaler.scale(loss_of(module, step)).backward()
@@ -138,7 +142,7 @@ def test_the_usual_gradscaler_loop(servers, form):
 
 
 def test_scaled_gradients_are_not_applied_after_the_scalers_step_failed(servers):
-    net, scaler = Net(), torch.amp.GradScaler("cpu")
+    net, scaler = Net(), torch.amp.GradScaler(DEVICE)
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
         scaler.scale(loss_of(net, 0)).backward()
         optimizer.param_groups[0]["lr"] = -1.0
@@ -153,12 +157,13 @@ def test_scaled_gradients_are_not_applied_after_the_scalers_step_failed(servers)
 PARAMETER_CHANGES = {
     "load_state_dict": lambda net: net.load_state_dict(Net(seed=9).state_dict()),
     "clamp": lambda net: net.first.bias.data.clamp_(-0.01, 0.01),
-    "data": lambda net: setattr(net.first.bias, "data", torch.ones(40)),
+    "data": lambda net: setattr(net.first.bias, "data", torch.ones(40, device=DEVICE)),
 }
 
 
 @both_forms
 @pytest.mark.parametrize("change", PARAMETER_CHANGES.values(), ids=PARAMETER_CHANGES)
+@pytest.mark.cuda
 def test_a_changed_parameter_raises_until_the_change_is_undone(servers, form, change):
     net = Net()
     with Job(servers).wrap(*form(net)) as optimizer:
@@ -193,6 +198,7 @@ def test_a_parameter_that_a_local_optimizer_trains_raises(servers):
 
 @both_forms
 @pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.cuda
 def test_weights_that_are_loaded_into_a_new_model_are_trained_also_after_a_restart(servers, form, ranks):
     job = Job(servers, ranks)
 
@@ -246,6 +252,7 @@ def test_any_rank_can_create_a_model_and_keeps_the_schedule_when_rank_0_leaves(s
 
 TWO_OPTIMIZERS = """
 import torch, paramserver.torch
+from tests.adapters.devices import CUDA, DEVICE
 from tests.adapters.torch.ranks import Net, assert_close, loss_of
 net, reference = Net(), Net()
 def made(net):

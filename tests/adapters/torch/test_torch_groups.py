@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 import paramserver
 from paramserver.torch import DiLoCo, DistributedOptimizer
 from paramserver.worker.pytorch.process_group import TorchGroup
+from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, own_group
 
 PAIRS, SINGLES, UNEVEN, ONE_PAIR = [[0, 1], [2, 3]], [[0], [2]], [[0, 1, 2], [3]], [[0, 1]]
@@ -45,6 +46,7 @@ class Net(torch.nn.Module):
         self.first, self.last, self.head = torch.nn.Linear(7, 7), torch.nn.Linear(7, 7), torch.nn.Linear(7, 1)
         self.last.weight, self.dropout = self.first.weight, dropout
         self.register_buffer("shift", torch.full((7,), 0.25))
+        self.to(devices.own())
 
     def forward(self, x):
         return self.head(self.last(torch.dropout(self.first(x + self.shift).tanh(), self.dropout, True)))
@@ -55,14 +57,14 @@ def wrapped(net, kind, group):
         return net
     if kind == "ddp":
         return DistributedDataParallel(net, process_group=group)
-    mesh = DeviceMesh.from_group(group, "cpu")
+    mesh = DeviceMesh.from_group(group, devices.TYPE)
     fully_shard(net.head, mesh=mesh)
     return fully_shard(net, mesh=mesh)
 
 
 def loss_of(net, worker, step, group=None):
     """The worker's batch of six, or this process's share of it."""
-    x = torch.randn(6, 7, generator=torch.Generator().manual_seed(1000 * worker + step))
+    x = torch.randn(6, 7, generator=torch.Generator().manual_seed(1000 * worker + step)).to(devices.own())
     x = x if group is None else x.chunk(group.size())[group.rank()]
     return (net(x) - x[:, :1]).square().mean()
 
@@ -94,10 +96,11 @@ def of_single_workers(processes, servers):
 
 
 def close(found, expected, atol=1e-5):
-    torch.testing.assert_close(found, expected, rtol=0, atol=atol)
+    torch.testing.assert_close(found, expected, rtol=0, atol=atol, check_device=False)
 
 
 @pytest.mark.parametrize(("kind", "layout"), [("ddp", PAIRS), ("fsdp", PAIRS), ("fsdp", UNEVEN)])
+@pytest.mark.cuda
 def test_groups_train_like_single_workers_and_send_the_model_once(processes, run, of_single_workers, kind, layout):
     found = processes.run(train_diloco, layout=layout, kind=kind, **run)
     for one in found:
@@ -312,7 +315,7 @@ def train_steps(layout, kind, until=6, stop=None, dropout=0.0, scaled=False, cli
         recipe(net), outer, max_grad_norm=None if clip else 0.3, timeout=60, **options
     ) as optimizer:
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
-        scaler = torch.amp.GradScaler("cpu", enabled=scaled)
+        scaler = torch.amp.GradScaler(devices.TYPE, enabled=scaled)
         optimizer.track(scheduler=scheduler, scaler=scaler if scaled else None)
         for step in optimizer.model.steps(until):
             optimizer.zero_grad()
@@ -349,6 +352,7 @@ def in_one_process(workers=2, skipped=None):
 
 
 @pytest.mark.parametrize(("kind", "layout"), [("ddp", PAIRS), ("fsdp", PAIRS), ("plain", PAIRS), ("fsdp", UNEVEN)])
+@pytest.mark.cuda
 def test_groups_as_ranks_match_one_process(processes, run, kind, layout):
     expected, norm = in_one_process()
     for one in processes.run(train_steps, layout=layout, kind=kind, **run):
@@ -357,6 +361,7 @@ def test_groups_as_ranks_match_one_process(processes, run, kind, layout):
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+@pytest.mark.cuda
 def test_an_overflow_in_one_process_skips_the_step_everywhere(processes, run, kind):
     for one in processes.run(train_steps, layout=PAIRS, kind=kind, scaled=True, **run):
         close(one["weights"], in_one_process(skipped=2)[0])
@@ -364,6 +369,7 @@ def test_an_overflow_in_one_process_skips_the_step_everywhere(processes, run, ki
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+@pytest.mark.cuda
 def test_a_restarted_group_resumes_bit_identically(processes, run, kind):
     options = {"layout": PAIRS, "kind": kind, "dropout": 0.5, "servers": run["servers"]}
     expected = processes.run(train_steps, name=f"{run['name']} whole", **options)
@@ -378,6 +384,7 @@ def test_a_group_of_another_size_continues_the_schedule(processes, run):
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+@pytest.mark.cuda
 def test_clipping_by_hand_works_for_one_group_and_is_rejected_for_several(processes, run, kind):
     for error in processes.errors(train_steps, layout=PAIRS, kind=kind, clip=True, **run):
         assert "changed between backward() and step()" in error
@@ -412,6 +419,7 @@ def train_with_frozen_layer(kind, **options):
 
 
 @pytest.mark.parametrize(("kind", "store"), [("ddp", True), ("fsdp", True), ("fsdp", False)])
+@pytest.mark.cuda
 def test_frozen_parameters_are_not_broadcast_in_every_step(processes, run, kind, store):
     net, adamw = frozen_net()
     for step in range(14):
@@ -464,6 +472,7 @@ def publish(servers, name, with_group):
             return publisher.publish(net.state_dict(), version=3).digest
 
 
+@pytest.mark.cuda
 def test_a_group_publishes_its_sharded_state_dict(processes, run):
     digests = processes.run(publish, with_group=True, **run)[:3]
     with paramserver.connect(run["servers"]) as client:
