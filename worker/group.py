@@ -2,10 +2,14 @@
 
 Only the first process talks to the servers. Everything that depends on the servers or on time is decided there and
 sent to the others, so all processes take the same path through the code and make the same collective calls.
+
+A collective call has a timeout of its own, after which NCCL ends the process. A process that the others wait for
+therefore reports regularly that it is still working, so that no single call lasts long.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
@@ -15,6 +19,9 @@ from paramserver.worker.errors import InvalidArgument, ParameterServerError
 T = TypeVar("T")
 
 MESSAGE_BYTES_MAX = 64 << 20
+KEEPALIVE_S = 1.0
+
+_WORKING = b"-"
 
 
 class Group:
@@ -33,15 +40,18 @@ class Group:
         plain data."""
         if self.size == 1:
             return function()
-        outcome, error = _attempt(function) if self.leads else (b"", None)
-        return _result(self._broadcast(outcome), error, 0)
+        outcome, error = _with_keepalive(function, self._broadcast) if self.leads else (b"", None)
+        while (received := self._broadcast(outcome)) == _WORKING:
+            pass
+        return _result(received, error, 0)
 
     def collect(self, function: Callable[[], T]) -> list[T]:
         """Call the function in every process, and return all results. If it raises in one process, all raise."""
         if self.size == 1:
             return [function()]
-        outcome, error = _attempt(function)
-        outcomes = self._all_gather(outcome)
+        outcome, error = _with_keepalive(function, self._all_gather)
+        while _WORKING in (outcomes := self._all_gather(outcome)):
+            pass
         if error is not None:
             raise error
         return [_result(one, None, index) for index, one in enumerate(outcomes)]
@@ -74,6 +84,29 @@ class Group:
     def _meet(self, what: str, data: bytes, timeout: float | None) -> list[bytes]:
         """As `_all_gather`, but safe if another process is busy with other collective calls."""
         return [data]
+
+
+def _with_keepalive(function: Callable[[], Any], send: Callable[[bytes], object]) -> tuple[bytes, Exception | None]:
+    """Call the function, which must make no collective call, while another thread sends the keepalive messages."""
+    done, failures = threading.Event(), []
+
+    def keep_alive() -> None:
+        try:
+            while not done.wait(KEEPALIVE_S):
+                send(_WORKING)
+        except Exception as error:
+            failures.append(error)
+
+    thread = threading.Thread(target=keep_alive, name="paramserver-group", daemon=True)
+    thread.start()
+    try:
+        outcome = _attempt(function)
+    finally:
+        done.set()
+    thread.join()
+    if failures:
+        raise failures[0]
+    return outcome
 
 
 def _attempt(function: Callable[[], Any]) -> tuple[bytes, Exception | None]:

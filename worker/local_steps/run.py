@@ -23,7 +23,7 @@ from paramserver.worker.client import Client, connect
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.group import Group
 from paramserver.worker.local_steps import opening
-from paramserver.worker.local_steps.fragment import Fragment
+from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
 from paramserver.worker.local_steps.replica import Replica, Role
 from paramserver.worker.local_steps.settings import Settings
 from paramserver.worker.model import Model
@@ -31,8 +31,6 @@ from paramserver.worker.spec import rounds
 
 PATIENCE_S = 5.0
 """How long local steps wait for an exchange in addition to the grace period, before they continue alongside it."""
-WAIT_S_MAX = 20.0
-"""The longest single wait. The other processes of a group wait in a collective call, which can time out."""
 
 log = logging.getLogger("paramserver.diloco")
 
@@ -215,11 +213,9 @@ class Run:
 
     def _be_patient(self, fragment: Fragment, *, realign: bool = True) -> None:
         """Wait for the exchange, but for no longer than a round may usually take."""
-        left_s, why = self._settings.grace + PATIENCE_S, None
-        while left_s > 0:
-            if (why := self._finish(fragment, min(left_s, WAIT_S_MAX), realign=realign)) is None:
-                return
-            left_s -= WAIT_S_MAX
+        seconds = min(self._settings.grace + PATIENCE_S, EXCHANGE_S_MAX)
+        if (why := self._finish(fragment, seconds, realign=realign)) is None:
+            return
         if self._may_count_processes and fragment.count_processes(self._open_again):
             if self._group.leads and not self._counts_processes:
                 log.warning(
@@ -301,7 +297,7 @@ class Run:
         """Discard the local steps and the state of the inner optimizer."""
         for fragment in self._fragments:
             while fragment.sent_steps:
-                fragment.outcome(WAIT_S_MAX)
+                fragment.outcome(PATIENCE_S)
         self._catch_up(self._fragments)
         self._after_reset()
 

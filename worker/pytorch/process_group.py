@@ -7,7 +7,7 @@ import contextlib
 import gc
 import os
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, TypeAlias
 
@@ -101,23 +101,23 @@ def group_of(
                 f"the module is also distributed over the processes {outside}, which are not in process_group",
                 "pass a group with all processes that share the module, or omit the argument",
             )
-    return TorchGroup(given)
+    return TorchGroup(given, tensors.values())
 
 
 class TorchGroup(Group):
-    """`group` None is a single process."""
-
-    def __init__(self, group: ProcessGroup | None) -> None:
+    def __init__(self, group: ProcessGroup | None, tensors: Collection[torch.Tensor] = ()) -> None:
+        """`group` None is a single process. `tensors` show which device this process uses."""
         self._group = group
         self.ranks = [0] if group is None else dist.get_process_group_ranks(group)
         """The ranks of its processes in the default group."""
         self.size, self.index = len(self.ranks), 0 if group is None else group.rank()
-        kinds = {"cpu"} if group is None else {device.type for device in group._device_types}
-        self._device = torch.device("cpu" if "cpu" in kinds else min(kinds))
+        self._device = _device_for(group, tensors)
+        """None if it is unknown. Messages then pass through the group's store, and no tensors can be sent."""
+        self._place, self._messages = "", 0
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """The complete tensor in host memory in the first process; None in the others. It may share memory."""
-        whole = tensor.detach().full_tensor() if is_sharded(tensor) else tensor.detach()
+        whole = _assembled(tensor.detach()) if is_sharded(tensor) else tensor.detach()
         return whole.cpu() if self.leads else None
 
     @torch.no_grad()
@@ -141,9 +141,13 @@ class TorchGroup(Group):
     def average(self, tensor: torch.Tensor | None) -> None:
         """Replace a plain tensor with its mean over the processes."""
         if tensor is not None:
-            dist.all_reduce(tensor.div_(self.size), group=self._group)
+            mean = tensor.div_(self.size).to(self._device)
+            dist.all_reduce(mean, group=self._group)
+            tensor.copy_(mean)
 
     def _broadcast(self, data: bytes) -> bytes:
+        if self._device is None:
+            return self._through_store(data)[0]
         size = torch.tensor([len(data)], device=self._device)
         dist.broadcast(size, self.ranks[0], self._group)
         payload = self._padded(data, int(size))
@@ -151,6 +155,8 @@ class TorchGroup(Group):
         return bytes(payload.cpu().numpy())
 
     def _all_gather(self, data: bytes) -> list[bytes]:
+        if self._device is None:
+            return self._through_store(data)
         sizes = [int(one) for one in self._from_all(torch.tensor([len(data)], device=self._device))]
         payloads = self._from_all(self._padded(data, max(sizes)))
         return [bytes(payload[:size].cpu().numpy()) for payload, size in zip(payloads, sizes, strict=True)]
@@ -163,12 +169,21 @@ class TorchGroup(Group):
     def _padded(self, data: bytes, size: int) -> torch.Tensor:
         return torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(self._device)
 
+    def _through_store(self, data: bytes) -> list[bytes]:
+        store = dist.distributed_c10d._get_process_group_store(self._group)
+        self._messages += 1
+        store.set(f"{self._place}/{self.index}/{self._messages}", data)
+        found = [store.get(f"{self._place}/{index}/{self._messages}") for index in range(self.size)]
+        store.delete_key(f"{self._place}/{self.index}/{self._messages - 1}")  # every process has read it by now
+        return found
+
     def _meet(self, what: str, data: bytes, timeout: float | None) -> list[bytes]:
         """Uses the group's store: a collective call would be matched with one of a process that is training already."""
         store = dist.distributed_c10d._get_process_group_store(self._group)
         place = f"paramserver/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}/{self.ranks}/{what}"
         _meetings[place] += 1
-        keys = [f"{place}/{_meetings[place]}/{index}" for index in range(self.size)]
+        self._place = f"{place}/{_meetings[place]}"
+        keys = [f"{self._place}/{index}" for index in range(self.size)]
         store.set(keys[self.index], data)
         seconds = MEETING_S if timeout is None else timeout
         with contextlib.suppress(RuntimeError):  # the time is over
@@ -181,6 +196,24 @@ class TorchGroup(Group):
                 "a DDP or FSDP2 group is one worker: create it in every process, not only in rank 0",
             )
         return found
+
+
+def _device_for(group: ProcessGroup | None, tensors: Collection[torch.Tensor]) -> torch.device | None:
+    """The device for collective calls. NCCL needs another GPU in each process, and a script that never calls
+    `set_device` has the same current one in all."""
+    kinds = {"cpu"} if group is None else {device.type for device in group._device_types}
+    if group is None or "cpu" in kinds:
+        return torch.device("cpu")
+    if not tensors:
+        return None
+    used = (device for tensor in tensors if (device := local_part(tensor).device).type in kinds)
+    return next(used, None) or group.bound_device_id or torch.empty(0, device=min(kinds)).device
+
+
+def _assembled(tensor: torch.Tensor) -> torch.Tensor:
+    """The complete values of a DTensor. With CPU offloading its shards must first move to the device of its mesh."""
+    kind = tensor.device_mesh.device_type
+    return (tensor if local_part(tensor).device.type == kind else tensor.to(kind)).full_tensor()
 
 
 def _chunk(values: torch.Tensor, dim: int, parts: int, part: int) -> torch.Tensor:

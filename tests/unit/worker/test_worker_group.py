@@ -1,0 +1,66 @@
+"""No collective call of a group lasts as long as the function that the other processes wait for."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from paramserver.worker import errors, group
+
+
+class Threads(group.Group):
+    size = 3
+
+    def __init__(self, index, slots, barrier):
+        self.index, self._slots, self._barrier = index, slots, barrier
+        self.calls = threading.Semaphore(0)
+
+    def _all_gather(self, data):
+        self._slots[self.index] = data
+        self._barrier.wait(60)
+        found = list(self._slots)
+        self._barrier.wait(60)
+        self.calls.release()
+        return found
+
+    def _broadcast(self, data):
+        return self._all_gather(data)[0]
+
+
+@pytest.fixture
+def members(monkeypatch):
+    monkeypatch.setattr(group, "KEEPALIVE_S", 0.001)
+    slots, barrier = [b""] * Threads.size, threading.Barrier(Threads.size)
+    return [Threads(index, slots, barrier) for index in range(Threads.size)]
+
+
+def in_all(members, function):
+    with ThreadPoolExecutor(len(members)) as pool:
+        return list(pool.map(function, members))
+
+
+def after_calls(member, count, result):
+    """Returns only after the member has completed that many collective calls."""
+    assert all(member.calls.acquire(timeout=30) for _ in range(count))
+    return result
+
+
+def test_the_others_complete_collective_calls_while_the_first_process_waits(members):
+    assert in_all(members, lambda one: one.decide(lambda: after_calls(members[1], 3, "done"))) == ["done"] * 3
+
+
+def test_processes_that_take_different_times_collect_all_results(members):
+    found = in_all(members, lambda one: one.collect(lambda: after_calls(one, 2 * one.index, one.index)))
+    assert found == [[0, 1, 2]] * 3
+
+
+def test_an_error_after_a_long_wait_reaches_every_process(members):
+    def time_out():
+        raise errors.DeadlineExceeded(after_calls(members[1], 2, "too late"))
+
+    def attempt(one):
+        with pytest.raises(errors.DeadlineExceeded, match="too late"):
+            one.decide(time_out)
+        return one.decide(lambda: 7)
+
+    assert in_all(members, attempt) == [7] * 3
