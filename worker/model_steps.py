@@ -376,9 +376,9 @@ class Steps:
 
     # --- resuming after a restart
 
-    def repeat_last_step(self) -> None:
-        """Make the last step the next one again. All blocks have had it, so pushing it only fetches its result."""
-        self._handle.engine.step -= 1
+    def seek(self, step: int) -> None:
+        """Make `step` the next one. If all blocks have just had it, pushing it only fetches its result."""
+        self._handle.engine.step = step
 
     def announce(self, tracked: str) -> None:
         """Name the tracked objects in every step, so that ranks that track others are rejected."""

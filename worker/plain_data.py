@@ -10,7 +10,7 @@ import json
 import struct
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -26,35 +26,46 @@ _SCALARS = (type(None), bool, int, float, str)
 _DEPTH_MAX = 100
 
 
-def dumps(value: Any, name: str, limit: int) -> bytes:
+def dumps(value: Any, name: str, limit: int, *, devices: bool = False) -> bytes:
     """Serialize a value.
 
     Args:
         name: what the value is called in errors.
         limit: the largest size in bytes.
+        devices: also store the device of each tensor that is not on the CPU.
 
     Raises:
         InvalidArgument: a part of the value has an unsupported type, or the result is larger than the limit.
     """
-    writer = _Writer(name, limit)
+    writer = _Writer(name, limit, devices)
     text = json.dumps(writer.encoded(value, name, 0), separators=(",", ":")).encode()
     writer.reserve(_LENGTH.size + len(text))
     return b"".join((_LENGTH.pack(len(text)), text, *writer.blobs))
 
 
-def loads(data: bytes) -> Any:
-    """The value that `dumps` serialized. Tensors are on the CPU. Raises InvalidArgument for other bytes."""
+def loads(data: bytes, place: Callable[[str], str] | None = None) -> Any:
+    """The value that `dumps` serialized. Raises InvalidArgument for other bytes.
+
+    Args:
+        place: returns the device for a tensor that was stored with the given one. None leaves all tensors on the CPU.
+    """
     try:
         end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
-        return _decoded(json.loads(data[_LENGTH.size : end]), memoryview(data)[end:])
+        return _decoded(json.loads(data[_LENGTH.size : end]), memoryview(data)[end:], place)
     except (struct.error, ValueError, TypeError, KeyError, IndexError, RuntimeError) as error:
         raise InvalidArgument(
             f"a stored value cannot be read: {error!r}", "was it written by a newer client?"
         ) from None
 
 
+def copy(value: Any) -> Any:
+    """A deep copy of plain data, with tensors on the same devices."""
+    return loads(dumps(value, "the value", sys.maxsize, devices=True), str)
+
+
 class _Writer:
-    def __init__(self, name: str, limit: int) -> None:
+    def __init__(self, name: str, limit: int, devices: bool) -> None:
+        self._devices = devices
         self._name = name
         self._limit = limit
         self._size = 0
@@ -93,8 +104,12 @@ class _Writer:
         if torch is not None and isinstance(value, torch.Tensor) and value.layout is torch.strided:
             check_plain(path, value)
             place = self.reserve(value.numel() * value.element_size())
-            self.blobs.append(value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes())
-            return ["tensor", place, str(value.dtype).removeprefix("torch."), list(value.shape)]
+            # Unlike contiguous(), a copy also normalizes the stride of a single element, which view() requires.
+            flat = torch.empty(value.numel(), dtype=value.dtype, device="cpu")
+            flat.view(value.shape).copy_(value.detach())
+            self.blobs.append(flat.view(torch.uint8).numpy().tobytes())
+            device = [str(value.device)] if self._devices and value.device.type != "cpu" else []
+            return ["tensor", place, str(value.dtype).removeprefix("torch."), list(value.shape), *device]
         if hasattr(value, "__array__") and (array := np.asarray(value)).dtype.kind in "biufc":
             place = self.reserve(array.nbytes)
             self.blobs.append(array.tobytes())
@@ -102,26 +117,27 @@ class _Writer:
         raise InvalidArgument(f"{path} is a {type(value).__name__}, which cannot be stored", f"use {SUPPORTED}")
 
 
-def _decoded(item: Any, blobs: memoryview) -> Any:
+def _decoded(item: Any, blobs: memoryview, place: Callable[[str], str] | None) -> Any:
     if not isinstance(item, list):
         return item
     tag, *rest = item
     if tag in _SEQUENCES:
-        return _SEQUENCES[tag](_decoded(one, blobs) for one in rest)
+        return _SEQUENCES[tag](_decoded(one, blobs, place) for one in rest)
     if tag in _MAPPINGS:
-        flat = [_decoded(one, blobs) for one in rest]
+        flat = [_decoded(one, blobs, place) for one in rest]
         return _MAPPINGS[tag](dict(zip(flat[::2], flat[1::2], strict=True)))
     if tag == "deque":
-        return deque(_decoded(rest[1], blobs), rest[0])
+        return deque(_decoded(rest[1], blobs, place), rest[0])
     (start, size), *form = rest
     raw = bytearray(blobs[start : start + size])
     if tag == "bytes":
         return bytes(raw)
-    dtype, shape = form
+    dtype, shape, *device = form
     if tag == "tensor":
         import torch
 
         kind = vars(torch)[dtype]
-        return (torch.frombuffer(raw, dtype=kind) if size else torch.empty(0, dtype=kind)).reshape(shape)
+        flat = torch.frombuffer(raw, dtype=kind) if size else torch.empty(0, dtype=kind, device="cpu")
+        return flat.reshape(shape).to(place(*device) if device and place else "cpu")
     array = np.frombuffer(raw, np.dtype(dtype)).reshape(shape)
     return array[()] if tag == "scalar" else array

@@ -118,6 +118,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._participant = participant
         self._timeout = timeout
         self.model = participant.model
+        self._guard = None if self._stock is None else self._stock.register_step_pre_hook(_reject_step)
+        try:
+            participant.join(elastic=getattr(options.get("mode"), "elastic", False))
+        except BaseException:
+            self.close()
+            raise
 
     # --- what training loops call
 
@@ -173,6 +179,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Reset the gradients as in PyTorch, including any that this step has already sent. Raises nothing."""
         super().zero_grad(set_to_none)
         self._participant.gradients.discard()
+        if (tracker := self._participant.tracker) is not None:
+            tracker.zeroed()
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -189,6 +197,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Call this once, after creating the objects and before the loop. The state consists of the objects, the
         hyperparameters, the global random number generators and the buffers; it is limited to 1 MiB per step. After a
         restart `model.step` may move back by one: that step is computed again, but it is not applied twice.
+        The call also covers the other open optimizers of this thread, which may add objects with their own `track`.
 
         Args:
             **objects: anything with `state_dict` and `load_state_dict`, such as a scheduler, a GradScaler or a
@@ -270,6 +279,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def close(self) -> None:
         """Remove the hooks, free the rank, and close the client unless it was passed to the constructor. Raises
         FailedPrecondition in a callback of the client."""
+        self._participant.leave()
+        if self._guard is not None:
+            self._guard.remove()
         self._participant.close()
 
     def __enter__(self) -> DistributedOptimizer:
@@ -279,3 +291,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _reject_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    raise FailedPrecondition(
+        f"step() was called on the original {type(optimizer).__name__} optimizer, which would train only this worker",
+        "call step() on the DistributedOptimizer that wraps it: optimizer = DistributedOptimizer(optimizer, ...)",
+    )

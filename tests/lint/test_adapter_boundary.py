@@ -35,4 +35,4 @@ def test_no_adapter_uses_a_private_member_of_model():
 def test_the_check_finds_such_uses():
     assert violations("model._engine.step -= 1") == ["1: model._engine"]
     assert violations("components(model).handle.engine") == ["1: components(model).handle.engine"]
-    assert violations("self._steps.repeat_last_step()") == []
+    assert violations("self._steps.seek(0)") == []

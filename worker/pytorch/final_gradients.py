@@ -9,6 +9,7 @@ import torch
 
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.followers import Follower
 from paramserver.worker.pytorch.gradients import CHANGED
 from paramserver.worker.pytorch.process_group import local_part
 from paramserver.worker.pytorch.tracking import Tracker
@@ -18,7 +19,7 @@ class FinalGradients:
     def __init__(self, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool) -> None:
         """`watch`: whether to reject changes."""
         self._parameters, self._watch = parameters, watch
-        self.tracker: Tracker | None = None
+        self.tracker: Tracker | Follower | None = None
         self._seen: dict[str, tuple[int, Fingerprint]] = {}
         self._backward = -1
         self._hooks: dict[str, Any] = {}

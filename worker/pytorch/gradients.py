@@ -22,6 +22,7 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.futures import Future
 from paramserver.worker.model_steps import Handover, SelectedWeights, Steps
 from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.followers import Follower
 from paramserver.worker.pytorch.settings import Settings
 from paramserver.worker.pytorch.tables import ModuleTables
 from paramserver.worker.pytorch.tracking import Tracker
@@ -87,7 +88,7 @@ class Gradients:
         """The step is computed again after a restart, although the servers have applied it."""
         self.scale_lost = False
         """A GradScaler's step failed, so the gradients may or may not be unscaled."""
-        self.tracker: Tracker | None = None
+        self.tracker: Tracker | Follower | None = None
         self._sent_with: Any = None
         """The settings with which the step is being sent early."""
         self._register()

@@ -7,16 +7,22 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import threading
+import weakref
 from typing import Any
 
 import torch
 
 from paramserver.worker.errors import FailedPrecondition
-from paramserver.worker.model import Model
+from paramserver.worker.model import Model, steps_of
 from paramserver.worker.pytorch.final_gradients import FinalGradients
+from paramserver.worker.pytorch.followers import Follower
 from paramserver.worker.pytorch.gradients import Gradients, Scaling
 from paramserver.worker.pytorch.settings import Settings
 from paramserver.worker.pytorch.tracking import Tracker
+
+_threads = threading.local()
+"""`open` holds weak references to the participants that a thread has created, in that order."""
 
 
 class Participant(abc.ABC):
@@ -25,23 +31,62 @@ class Participant(abc.ABC):
     gradients: Gradients | FinalGradients
 
     def __init__(self) -> None:
-        self.tracker: Tracker | None = None
+        self.tracker: Tracker | Follower | None = None
         self.started = False
         """Whether this process has finished a step."""
+        self._checked = self._elastic = self._left = False
+
+    def join(self, *, elastic: bool) -> None:
+        """Called once the model is open. Follows the tracked optimizer of the same loop, if there already is one."""
+        self._elastic = elastic
+        for other in self._neighbors():
+            if isinstance(other.tracker, Tracker) and not other.tracker.begun:
+                self._follow(other, other.tracker)
+        _threads.open = [*(one for one in getattr(_threads, "open", ()) if one() is not None), weakref.ref(self)]
+
+    def leave(self) -> None:
+        self._left = True
+
+    @property
+    def _is_open(self) -> bool:
+        return not self._left and not (isinstance(self.model, Model) and steps_of(self.model).closed)
+
+    def _neighbors(self) -> list[Participant]:
+        """The other open optimizers of this thread and rank."""
+        found = (one() for one in getattr(_threads, "open", ()))
+        return [one for one in found if one and one is not self and one._is_open and one.model.rank == self.model.rank]
+
+    def _follow(self, lead: Participant, tracker: Tracker) -> None:
+        if self._elastic or lead._elastic:
+            raise FailedPrecondition(
+                "track() cannot resume several optimizers in elastic training, which continues without this rank",
+                "use a fixed number of ranks, or put all parameters into one optimizer with several groups",
+            )
+        self._check_before_first_step()
+        follower = Follower(tracker, self._new_tracker({}), self.rewind_to, self.settings.param_groups)
+        tracker.add(follower)
+        self.tracker = self.gradients.tracker = follower
         self._checked = False
 
     def track(self, objects: dict[str, Any]) -> None:
+        given = {name: one for name, one in objects.items() if one is not None}
+        if isinstance(self.tracker, Follower) and self.tracker.track(given):
+            return
         if self.tracker is not None or self.started:
             raise FailedPrecondition("track() was called twice, or after a step", "call it once, before the loop")
         self._check_before_first_step()
         model = self.model
-        given = {name: one for name, one in objects.items() if one is not None}
         tracker = self._new_tracker(given)
         try:
             step, state = tracker.find() or (model.step, None)
             if step < model.step:
                 self.rewind()
             tracker.start(state)
+            for other in self._neighbors():
+                if other.tracker is None:
+                    other._follow(self, tracker)
+                elif isinstance(other.tracker, Tracker):
+                    other.tracker.superseded_by = model.name
         except BaseException:
             tracker.close()
             raise
@@ -78,6 +123,16 @@ class Participant(abc.ABC):
     @abc.abstractmethod
     def rewind(self) -> None:
         """Go back one step, which all blocks have had, so that the code after its `step()` runs again."""
+
+    def rewind_to(self, step: int) -> None:
+        """Go back to the step that a record holds for a follower. Raises FailedPrecondition if that is not possible."""
+        if step != self.model.step - 1:
+            raise FailedPrecondition(
+                f"the optimizers are out of step: model {self.model.name!r} has made {self.model.step - step} steps in "
+                "the interrupted iteration, and a process group can repeat only one",
+                "step each optimizer at most once per iteration, and call begin_step() at its beginning",
+            )
+        self.rewind()
 
     @abc.abstractmethod
     def take_loaded_weights(self) -> None:

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import threading
-import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -40,8 +38,6 @@ from paramserver.worker.spec import Asynchronous
 from paramserver.worker.tensors import Tensors
 
 log = logging.getLogger("paramserver")
-
-_open: weakref.WeakSet[SingleProcess] = weakref.WeakSet()
 
 
 class SingleProcess(Participant):
@@ -77,6 +73,8 @@ class SingleProcess(Participant):
         self.restored = False
         """Whether the script has restored its own state without `track`."""
         self._warned = False
+        self._applied = 0
+        """Steps below this one were applied before a restart, and are repeated without the servers."""
         with contextlib.ExitStack() as undo:
             self._tables = ModuleTables(source, optimizer, settings.hyperparameters)
             placeholders = list(self._tables.parameters.values())
@@ -102,8 +100,6 @@ class SingleProcess(Participant):
             undo.enter_context(self._tables.attach(self._read_rows, self.gradients.note))
             self._closing = undo.pop_all()
         steps.between_steps = self.begin_step
-        self._thread = threading.get_ident()
-        _open.add(self)
 
     def _open_model(self, name: str, rank: Any, ranks: int | None, **options: Any) -> Model:
         rank, ranks = rank_from_environment(rank, ranks)
@@ -128,7 +124,6 @@ class SingleProcess(Participant):
         return self.settings.open_model(self.client, open_with, self._weights)
 
     def close(self) -> None:
-        _open.discard(self)
         self.gradients.close()
         if self.tracker is not None:
             self.tracker.close()
@@ -144,6 +139,8 @@ class SingleProcess(Participant):
 
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
         gradients = self.gradients
+        if self.model.step < self._applied:
+            return self._pass_over()
         try:
             future = self._steps.resume(timeout) if gradients.waiting else self._submit(scaling, timeout)
             if future is None:
@@ -232,16 +229,35 @@ class SingleProcess(Participant):
         return Tracker(self.model, self._weights, self.settings.param_groups, objects, self._timeout, beginning)
 
     def rewind(self) -> None:
+        self.rewind_to(self.model.step - 1)
+        self._applied = 0  # this rank has submitted no later step, so the servers still have the result
+
+    def rewind_to(self, step: int) -> None:
         model = self.model
+        kept = step == model.step - 1
         try:
-            if not self._asynchronous:  # otherwise the blocks share no earlier version, and the newest weights serve
-                model.pull(version=model.step - 1, out=self.transfer.out, timeout=self._timeout)
+            if kept and not self._asynchronous:  # asynchronous blocks share no earlier version, so the newest serves
+                model.pull(version=step, out=self.transfer.out, timeout=self._timeout)
         except Gone:
-            message = "step %d is repeated to restore the tracked state; its loss differs because its weights are gone"
-            log.warning(message, model.step - 1)
+            kept = False
+        if not kept:
+            message = "%r repeats step %d to restore the tracked state; its loss differs because its weights are gone"
+            log.warning(message, model.name, step)
+            self._applied = model.step
         self.transfer.copy_all()
-        self._steps.repeat_last_step()
+        self._steps.seek(step)
         self.gradients.replaying = True
+
+    def _pass_over(self) -> bool:
+        """Repeat a step whose result the servers may no longer have."""
+        if self.tracker is not None:
+            self.tracker.before_step()
+        self.gradients.discard()
+        self._steps.seek(self.model.step + 1)
+        if self.model.step == self._applied:
+            self.gradients.replaying = False
+            self.broadcast_parameters()  # the repeated forward passes have changed the buffers
+        return True
 
     def accept_checkpoint(self, step: int) -> None:
         if step not in (self.model.step, self.model.step + self.gradients.replaying):
@@ -255,15 +271,7 @@ class SingleProcess(Participant):
     def _check_resumed(self) -> None:
         """Reject or report a first step after a restart that would not continue the run."""
         model = self.model
-        if self.tracker is not None:
-            others = (one for one in list(_open) if one is not self and not steps_of(one.model).closed)
-            if any((one._thread, one.model.rank) == (self._thread, model.rank) for one in others):
-                raise FailedPrecondition(
-                    "track() cannot resume a loop with several DistributedOptimizers",
-                    "put all parameters into one optimizer with several groups, or close the other optimizer",
-                )
-            return
-        if not self._opened_at or self.restored:
+        if self.tracker is not None or not self._opened_at or self.restored:
             return
         resumes = f"model {model.name!r} resumes at step {model.step} without track()"
         hint = "call optimizer.track(scheduler=scheduler, ...) before the loop"

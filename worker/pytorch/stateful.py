@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
+import logging
 import random
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -10,6 +13,12 @@ import numpy as np
 import torch
 
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.pytorch.loader_workers import reporting_workers
+from paramserver.worker.pytorch.random_state import random_state as random_state
+from paramserver.worker.pytorch.random_state import random_state_kept
+from paramserver.worker.pytorch.random_state import set_random_state as set_random_state
+
+log = logging.getLogger("paramserver")
 
 
 class Tracked:
@@ -60,6 +69,14 @@ class TrackedLoader(Tracked):
         """Whether the script may take the middle of a resumed pass for its beginning."""
         self._restored: dict[str, Any] | None = None
         """The state from which the next pass continues."""
+        self._workers: dict[int, dict[str, bytes]] = {}
+        """The random state of each worker process after its last batch that the script has received."""
+        self._exhausted = True
+        self._abandoned = False
+        """Whether persistent workers have drawn random numbers for batches that the script never received."""
+        self._fetches = 0
+        """The batches that this process has fetched since `count_batches`."""
+        self._counts: list[int] = []
         self._kind = kind = type(loader)
 
         def iterate(_: Any) -> Iterator[Any]:
@@ -70,11 +87,44 @@ class TrackedLoader(Tracked):
 
     def close(self) -> None:
         self.target.__class__ = self._kind
+        if self.target.persistent_workers:
+            self.target.load_state_dict({})  # drops the workers, which attach their random state to each batch
 
     def check_iterator(self) -> None:
         """Raises FailedPrecondition if batches come from an iterator that a restart could not restore."""
         if not self.passes and getattr(self.target, "_iterator", None) is not None:
             raise FailedPrecondition(f"iter({self.name}) was called before track()", "call track() first")
+
+    def next(self, iterator: Iterator[Any]) -> Any:
+        try:
+            batch = next(iterator)
+        except StopIteration:
+            self._exhausted = True
+            self._counts += [0, 0][len(self._counts) :]  # a step at the end of a pass may have fewer batches
+            raise
+        if self.target.num_workers:
+            batch, worker, states = batch
+            self._workers[worker] = states
+        self.position += 1
+        self._fetches += 1
+        return batch
+
+    def count_batches(self) -> None:
+        """A step's backward pass begins. A script that fetches ahead shows it by fetching more for its first step."""
+        count, self._fetches = self._fetches, 0
+        if len(self._counts) == 1 and self._counts[0] > count > 0:
+            log.warning(
+                "%s gave %d batches to the first step and %d to the second, so a batch is fetched before the previous "
+                "step() or only looked at, and a restart skips or repeats batches; fetch each step's batches after the "
+                "previous step(), and leave prefetching to num_workers=",
+                self.name,
+                self._counts[0],
+                count,
+            )
+        self._counts = [*self._counts, count][:2]
+
+    def step_done(self) -> None:
+        self._fetches = 0
 
     @property
     def epoch(self) -> int | None:
@@ -92,6 +142,9 @@ class TrackedLoader(Tracked):
             "passes": self.passes,
             "position": self.position,
             "carries": self.carries,
+            "workers": self._workers,
+            "abandoned": self._abandoned,
+            "generator": None if self.target.generator is None else self.target.generator.get_state(),
         }
 
     def _restore(self, state: dict[str, Any] | None) -> None:
@@ -115,28 +168,63 @@ class TrackedLoader(Tracked):
             )
         self.carries = True
 
+    def _iterator(self) -> Iterator[Any]:
+        with self._starting_workers():
+            return self._kind.__iter__(self.target)
+
+    def _starting_workers(self) -> contextlib.AbstractContextManager[None]:
+        return reporting_workers(self.target, self._workers) if self.target.num_workers else contextlib.nullcontext()
+
     def _new_pass(self) -> Iterator[Any]:
         self.passes, self.position, self.counts_from_0 = self.passes + 1, 0, False
-        return self._kind.__iter__(self.target)
+        if self.target.persistent_workers:
+            self._abandoned |= not self._exhausted
+        else:
+            self._workers = {}
+        self._exhausted = False
+        return self._iterator()
 
     def _begin_pass(self) -> Iterator[Any]:
         restored = self._restored
         if restored is None:
             return self._new_pass()
-        if restored["epoch"] != self.epoch:
+        finished = restored["state"].get("_iterator_finished", False)
+        if restored["epoch"] != self.epoch and not (finished and self.epoch):
             raise FailedPrecondition(
                 f"{self.name} resumes in epoch {restored['epoch']}, but the script has set epoch {self.epoch}",
                 "write the loop as `for epoch in optimizer.epochs(n)`, which starts at the right epoch",
             )
         self._restored = None
-        if restored["state"].get("_iterator_finished"):
+        self._exhausted = finished
+        self._resume_workers(restored)
+        with random_state_kept(), self._starting_workers():  # the original run created no iterator at this point
+            self.target.state_dict()  # creates the iterator from the loaded state
+        if restored.get("generator") is not None and self.target.generator is not None:
+            self.target.generator.set_state(restored["generator"])
+        if finished:
             return self._new_pass()
         self.counts_from_0 = self.position > 0
-        before = random_state()  # the original run did not create an iterator at this point
-        try:
-            return self._kind.__iter__(self.target)
-        finally:
-            set_random_state(before)
+        return self._iterator()
+
+    def _resume_workers(self, restored: dict[str, Any]) -> None:
+        """Choose the random state with which the workers start, and warn if it cannot be the right one."""
+        loader, dataset = self.target, self.target.dataset
+        self._workers, self._abandoned = restored.get("workers", {}), restored.get("abandoned", False)
+        if not any(self._workers.values()) or (self._exhausted and not loader.persistent_workers):
+            return
+        if isinstance(dataset, torch.utils.data.IterableDataset):
+            if not hasattr(dataset, "state_dict") and inspect.isgeneratorfunction(type(dataset).__iter__):
+                self._workers = {}  # the loader fetches the earlier batches of the pass again
+                cause = "persistent_workers=True is used with an IterableDataset" * loader.persistent_workers
+            else:
+                cause = "an IterableDataset that restores its own state may draw other numbers while doing so"
+        elif loader.snapshot_every_n_steps != 1 or not loader.in_order:
+            cause = "snapshot_every_n_steps or in_order does not have its default value"
+        else:
+            cause = "persistent_workers=True is used, and an earlier pass was left before its end" * self._abandoned
+        if cause:
+            message = "%s: random augmentation in the loader's workers (num_workers) may differ after this restart: %s"
+            log.warning(message, self.name, cause)
 
 
 class _Batches:
@@ -155,23 +243,3 @@ class _Batches:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._iterator, name)
-
-
-def random_state() -> dict[str, Any]:
-    """The state of the global generators of Python, NumPy and PyTorch, and of the current CUDA device."""
-    version, words, gauss = random.getstate()
-    return {
-        "python": (version, np.array(words, np.uint32), gauss),
-        "numpy": np.random.get_state(legacy=False),
-        "torch": torch.get_rng_state(),
-        "cuda": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None,
-    }
-
-
-def set_random_state(state: dict[str, Any]) -> None:
-    version, words, gauss = state["python"]
-    random.setstate((version, tuple(words.tolist()), gauss))
-    np.random.set_state(state["numpy"])
-    torch.set_rng_state(state["torch"])
-    if state["cuda"] is not None and torch.cuda.is_available():
-        torch.cuda.set_rng_state(state["cuda"])

@@ -7,6 +7,8 @@ version, so that the code after `step()`, such as the scheduler's, also runs aga
 
 A loop that has none of these beginnings is recorded in `step()`. Its sources of batches and its random state are then
 taken from the end of the previous step.
+
+The records also cover the other optimizers of the loop (`followers.py`).
 """
 
 from __future__ import annotations
@@ -25,13 +27,19 @@ from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model, steps_of
 from paramserver.worker.model_steps import Steps
-from paramserver.worker.pytorch.stateful import Tracked, TrackedLoader, random_state, set_random_state
+from paramserver.worker.pytorch.followers import Follower
+from paramserver.worker.pytorch.optimizer_state import OptimizerState
+from paramserver.worker.pytorch.random_state import exists, moves_between, random_state, set_random_state
+from paramserver.worker.pytorch.stateful import TrackedLoader
 from paramserver.worker.pytorch.weights import Weights
 
 log = logging.getLogger("paramserver")
 
 KEY = "tracked"
-_FIXED_KEYS = ("params", "param_names")
+_ONE_STEP = (
+    "call track() first on the optimizer that steps last and at most once per iteration, and loop over its "
+    "model.steps() or a tracked loader, or call begin_step()"
+)
 
 
 class Tracker:
@@ -49,18 +57,20 @@ class Tracker:
         Raises:
             InvalidArgument: an object has no state, or its state cannot be stored.
         """
-        self._model = model
-        self._weights = weights
-        self._groups = groups
+        self.model = model
         self._timeout = timeout
-        self._beginning = beginning
-        self._objects = {name: Tracked(name, target) for name, target in sorted(objects.items())}
-        loaders = [name for name, one in objects.items() if issubclass(type(one), torch.utils.data.DataLoader)]
-        for name, one in self._objects.items():
-            if name not in loaders:
-                plain_data.dumps(one.get(), f"the state of {name}", STATE_BYTES_MAX)
-        self._loaders = [TrackedLoader(name, objects[name], self._fetch) for name in loaders]
-        self._objects |= {loader.name: loader for loader in self._loaders}
+        self.beginning = beginning
+        self.state = OptimizerState(weights, groups)
+        self.state.track(objects, self._fetch)
+        self.followers: list[Follower] = []
+        self.begun = False
+        """Whether the loop has begun. Later optimizers cannot become followers."""
+        self.superseded_by: str | None = None
+        """The model of a later optimizer with records of its own."""
+        self._early: set[Follower] | None = None
+        """The followers that stepped before this optimizer's first step; None until that step."""
+        self._followed: dict[Follower, bool] = {}
+        """The followers that have stepped since the beginning, and whether a batch was fetched afterwards."""
         self._epoch = 0
         self._counts_epochs = False
         self._record: bytes | None = None
@@ -71,25 +81,38 @@ class Tracker:
         """The sources and the random state at the end of the previous step, if that step had no explicit beginning."""
         self._resumed: dict[str, Any] | None = None
         """The record that was restored, until its step is computed."""
+        self._moves: dict[str, str] = {}
+        """For a device of the module before the restart, the device that has taken its place."""
+        self._marks = self._primed = self._counted = False
+        """Whether the script marks its beginnings; whether it fetches a step's batch before the mark; and whether
+        the batches of this step were counted."""
+        self._ahead: bytes | None = None
+        """The state before a batch that was fetched ahead of the mark."""
+        self._restored: bytes | None = None
+        """The digest of the sources as `track()` has left them, until the loop begins."""
 
     @property
     def _steps(self) -> Steps:
-        return steps_of(self._model)
+        return steps_of(self.model)
 
     @property
-    def names(self) -> str:
-        return ", ".join(self._objects) or "the random state"
+    def _states(self) -> list[OptimizerState]:
+        return [self.state, *(one.state for one in self.followers)]
+
+    @property
+    def _loaders(self) -> list[TrackedLoader]:
+        return [loader for state in self._states for loader in state.loaders]
 
     def announce(self) -> None:
         """Name the tracked objects in every step, so that ranks that track others are rejected."""
-        self._steps.announce(self.names)
+        self._steps.announce(self.state.names)
 
     def scalers(self) -> list[Any]:
-        return [one.target for one in self._objects.values() if isinstance(one.target, torch.amp.GradScaler)]
+        targets = (one.target for state in self._states for one in state.objects.values())
+        return [target for target in targets if isinstance(target, torch.amp.GradScaler)]
 
     def close(self) -> None:
-        for loader in self._loaders:
-            loader.close()
+        self.state.close()
 
     # --- resuming
 
@@ -99,7 +122,7 @@ class Tracker:
 
     def _newest(self) -> tuple[Record | None, Record | None]:
         """The record to resume from, and this rank's own."""
-        model, step = self._model, self._model.step
+        model, step = self.model, self.model.step
         own, index = self._get(step, model.rank or 0)
         if model.spec.mode is Mode.ELASTIC and (own is None or own.step < step - 1):
             # The others have continued without this rank, which takes over their schedule but not their data.
@@ -108,31 +131,37 @@ class Tracker:
         return own, own
 
     def _resumable(self, record: Record | None, own: Record | None) -> tuple[int, dict[str, Any]] | None:
-        model, step = self._model, self._model.step
+        model, step = self.model, self.model.step
         if record is None or record.step < step - 1:
             if step:
                 message = "model %r resumes at step %d, which has no tracked state: %s will start from the beginning"
-                log.warning(message, model.name, step, self.names)
+                log.warning(message, model.name, step, self.state.names)
             return None
-        state = plain_data.loads(record.value)
-        if "processes" in state:  # a process group has stored it
-            state, own = plain_data.loads(state["processes"][0]), None
-        if state["objects"].keys() != self._objects.keys():
-            if not step:
-                return None
-            raise FailedPrecondition(
-                f"track() was given {self.names}, but model {model.name!r} has stored "
-                f"{', '.join(state['objects']) or 'only the random state'}",
-                "pass the same objects under the same names as before the restart",
-            )
+        value = record.value
+        if "processes" in (state := plain_data.loads(value)):  # a process group has stored it
+            value, own = state["processes"][0], None
+        self._moves = moves_between(plain_data.loads(value).get("devices", []), self.state.devices())
+        state = self._decode(value)
+        # At step 0 the script itself has just produced the state, unless a follower has made steps.
+        if not step and not (state.get("followers") and state["objects"].keys() == self.state.objects.keys()):
+            return None
+        self.state.check_names(state, model.name)
         if record is not own:
-            mine = {} if own is None else plain_data.loads(own.value)
-            kept = {name: value for name, value in state["objects"].items() if not self._objects[name].is_source}
+            mine = {} if own is None else self._decode(own.value)
+            kept = {name: one for name, one in state["objects"].items() if not self.state.objects[name].is_source}
             sources = {name: value for name, value in mine.get("objects", {}).items() if name not in kept}
             state |= {"objects": kept | sources, "previous": None, "buffers": {}, "explicit": True}
             state |= {"random": mine.get("random"), "epoch": mine.get("epoch", 0)}
-        # At step 0 the script itself has just produced the state.
-        return (record.step, state) if step else None
+        return record.step, state
+
+    def _decode(self, value: bytes) -> dict[str, Any]:
+        """Tensors return to their device. If this process lacks it, they go to the module's."""
+
+        def place(device: str) -> str:
+            return self._moves.get(device) or (device if exists(device) else self.state.devices()[0])
+
+        state: dict[str, Any] = plain_data.loads(value, place)
+        return state
 
     def _get(self, step: int, rank: int) -> tuple[Record | None, list[Record]]:
         return self._steps.get_record(step, KEY, rank, self._timeout)
@@ -140,39 +169,63 @@ class Tracker:
     def start(self, state: dict[str, Any] | None) -> None:
         """Restore the record that `find` returned, if there is one."""
         self._resumed = state
-        if state is not None:
+        self._restore()
+
+    def add(self, follower: Follower) -> None:
+        """Include another optimizer in the records, and take it back to its recorded step."""
+        self.followers.append(follower)
+        try:
+            follower.resume(self._resumed)
+        except BaseException:
+            self.followers.pop()
+            raise
+        self._restore()
+
+    def track_for(self, follower: Follower, objects: Mapping[str, Any]) -> None:
+        """The `track()` of a follower."""
+        follower.state.track(objects, self._fetch)
+        self._check_names([follower])
+        self._restore()
+
+    def _check_names(self, followers: list[Follower]) -> None:
+        for follower in followers if self._resumed is not None else ():
+            if (part := follower.find(self._resumed or {})) is not None:
+                follower.state.check_names(part, follower.model.name)
+
+    def _restore(self) -> None:
+        if (state := self._resumed) is not None:
             self._load(state, sources=True)
             if state["previous"] is not None:
-                self._load(plain_data.loads(state["previous"]), sources=True)
+                self._load(self._decode(state["previous"]), sources=True)
+            self._restored = self._digest()
         self._previous = self._sources()
 
     def _load(self, state: Mapping[str, Any], *, sources: bool) -> None:
-        # A fresh copy, because an object may keep and change what it is given.
-        for name, value in plain_data.loads(plain_data.dumps(state["objects"], KEY, STATE_BYTES_MAX)).items():
-            if sources or not self._objects[name].is_source:
-                self._objects[name].set(value)
-        for group, values in zip(self._groups, state.get("groups", ()), strict=False):
-            group.update(values)
-        for name, value in state.get("buffers", {}).items() if not self._computing else ():
-            self._weights.tensor(name).data.copy_(value)
+        self.state.load(state, sources=sources, buffers=not self._computing)
+        for follower in self.followers:
+            if (part := follower.find(state)) is not None:
+                follower.state.load(part, sources=sources, buffers=not self._computing)
         if sources:
             self._epoch = state["epoch"]
         if state["random"] is not None:
-            set_random_state(state["random"])
+            set_random_state(state["random"], self._moves)
 
     # --- the beginning of a step
 
     def epochs(self, count: int) -> Iterator[int]:
-        if not any(one.is_source for one in self._objects.values()):
+        if not any(one.is_source for state in self._states for one in state.objects.values()):
             raise FailedPrecondition(
                 "epochs() needs a tracked data loader, or a restart would repeat a part of an epoch",
                 "use a StatefulDataLoader of torchdata, and pass it to track()",
             )
         self._counts_epochs = True
+        if self._resumed is not None and self._resumed.get("ended") and self._epoch < count:
+            self._capture_beginning(self._resumed)
+            self._resumed = None  # a finished run is extended, so the way into the next epoch is not a repetition
         while self._epoch < count:
             yield self._epoch
             self._epoch += 1
-        self.begin()
+        self._begin(ended=True)
 
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
         tracked = next((one for one in self._loaders if one.target is loader), None)
@@ -182,33 +235,62 @@ class Tracker:
 
     def begin(self) -> None:
         """A step begins here, unless its gradients are already being computed."""
+        if not self.begun:
+            self._warn_about_draws()
+        self._primed |= self._fetched and not self._marks and self._early is None
+        self._marks = True
+        if self._primed and self._fetched and not self._explicit and not self._computing:
+            self._ahead = self._record  # a restarted script fetches that batch again on its way into the loop
+        self._begin()
+
+    def _begin(self, *, ended: bool = False) -> None:
         if not self._computing:
             self._explicit = True
-            self._record = self._capture_beginning()
+            self._record = self._capture_beginning(self._resumed, previous=self._ahead, ended=ended)
             self._store()
 
-    def _capture_beginning(self) -> bytes:
-        self._beginning()
-        if self._resumed is not None:
-            self._load(self._resumed, sources=False)  # undoes what the script did on its way into the loop
+    def _capture_beginning(self, resumed: Mapping[str, Any] | None, **more: Any) -> bytes:
+        if not self.begun:
+            self._check_names(self.followers)
+        self.begun, self._followed = True, {}
+        self.beginning()
+        for follower in self.followers:
+            follower.beginning()
+        if resumed is not None:
+            self._load(resumed, sources=False)  # undoes what the script did on its way into the loop
         self._stored = False
-        return self._capture(explicit=True)
+        return self._capture(explicit=True, **more)
 
     def _fetch(self, loader: TrackedLoader, iterator: Iterator[Any]) -> Any:
         if self._record is None and not self._computing:
-            self._warn_about_epochs()
-            self._record = self._capture_beginning()
+            resumed = self._resumed
+            if resumed is not None and resumed["explicit"] and resumed["previous"] is not None:
+                resumed = self._decode(resumed["previous"])
+            else:
+                self._warn_about_epochs()
+            self._record = self._capture_beginning(resumed)
         try:
-            batch = next(iterator)
+            batch = loader.next(iterator)
         except StopIteration:
             if not self._explicit and not self._computing:
                 self._record = None  # the step begins in the next pass, after the code between two epochs
             elif not self._explicit:
                 loader.ended_within_step()
             raise
-        loader.position += 1
-        self._fetched = True
+        self._fetched, self._followed = True, dict.fromkeys(self._followed, True)
         return batch
+
+    def _warn_about_draws(self) -> None:
+        """Report a restarted script that has drawn its first batch before the loop, as nanoGPT does."""
+        modules = (type(one.target).__module__ for one in self.state.objects.values())
+        integration = any(name.startswith("paramserver.") for name in modules)  # those restore their own batches
+        if self._restored is not None and not integration and not self._loaders and self._restored != self._digest():
+            log.warning(
+                "the script drew a batch or random numbers between track() and the loop, and they differ from those "
+                "before the restart; if a batch is fetched before the previous step(), step %d uses another batch, so "
+                "fetch it at the beginning of its own step; draw anything else before track()",
+                self.model.step,
+            )
 
     def _warn_about_epochs(self) -> None:
         if self._resumed is not None and not self._counts_epochs:
@@ -223,63 +305,117 @@ class Tracker:
             return
         for loader in self._loaders:
             loader.check_iterator()
+        if not self.followers:  # otherwise this may be the backward pass of a follower that steps later
+            self._check_batches()
+        self._computing = True
+        if self._record is not None and not self.followers:
+            self._store()
+
+    def _check_batches(self) -> None:
         if not self._fetched and any(loader.passes for loader in self._loaders):
             raise FailedPrecondition(
-                f"step {self._model.step} fetched no batch from the tracked loader, so a restart cannot repeat it",
+                f"step {self.model.step} fetched no batch from the tracked loader, so a restart cannot repeat it",
                 "fetch each step's batches after the previous step(), or do not track the loader",
             )
-        self._computing = True
-        if self._record is not None:
-            self._store()
+        if not self._counted:
+            self._counted = True
+            for loader in self._loaders:
+                loader.count_batches()
+
+    def zeroed(self) -> None:
+        """`zero_grad()` was called, which matters only for a follower."""
 
     # --- the end of a step
 
     def before_step(self) -> None:
         """Wait until the record of this step is durable."""
-        self._computing = True
+        if self.superseded_by is not None:
+            raise FailedPrecondition(
+                f"the optimizers of models {self.model.name!r} and {self.superseded_by!r} step in turn but are tracked "
+                "separately, so they could resume one step apart",
+                "create all optimizers before the loop",
+            )
+        if self.followers:
+            self._check_order()
+            self._check_batches()
+        self.begun = self._computing = True
         if self._record is None:
             self._record = self._capture_in_step()
         self._store()
         self.wait()
 
+    def _check_order(self) -> None:
+        """Raises FailedPrecondition unless the record is from the beginning of this iteration of the loop."""
+        if self._early is None:
+            self._early = set(self._followed)
+        # A follower that normally steps later has fetched a batch of its own, which was taken for the beginning.
+        late = any(fetched and one not in self._early for one, fetched in self._followed.items())
+        if self._record is None or (late and not self._explicit):
+            raise self._no_beginning(self.model)
+
+    def _no_beginning(self, model: Model) -> FailedPrecondition:
+        cause = f"with several optimizers, a restart could not find where step {model.step} of {model.name!r} begins"
+        return FailedPrecondition(cause, _ONE_STEP)
+
+    def before_step_of(self, follower: Follower) -> None:
+        """Wait until a record is durable from which a restart repeats this step of the follower."""
+        if not self.begun:
+            raise self._no_beginning(follower.model)
+        self._resumed = None
+        if self._record is None or (self._marks and not self._explicit):
+            self._reset()  # it steps after this optimizer, so the record of the last step covers it
+        else:
+            self._followed[follower] = False
+            self._store()
+            self.wait()
+
     def _capture_in_step(self) -> bytes:
         resumed = self._resumed
         if resumed is not None and not resumed["explicit"]:
-            if digest([self._sources()]) != resumed["sources"]:
+            if self._digest() != resumed["sources"]:
                 log.warning(
                     "step %d did not draw the same batch or random numbers as before the restart; to resume exactly, "
                     "write the loop as `for step in optimizer.model.steps(n)`",
-                    self._model.step,
+                    self.model.step,
                 )
             self._load(resumed, sources=False)
         return self._capture(explicit=False)
 
     def after_step(self) -> None:
         self._previous = None if self._explicit or self._fetched else self._sources()
-        self._record = self._resumed = None
-        self._stored = self._fetched = self._computing = self._explicit = False
+        self._early = self._early or set()
+        self._reset()
+
+    def _reset(self) -> None:
+        self._record = self._resumed = self._ahead = None
+        self._stored = self._fetched = self._computing = self._explicit = self._counted = False
+        for loader in self._loaders:
+            loader.step_done()
 
     # --- records
 
     def _sources(self) -> bytes:
-        objects = {name: one.get() for name, one in self._objects.items() if one.is_source}
-        state = {"objects": objects, "random": random_state(), "epoch": self._epoch}
-        return plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX)
+        return _encode({"objects": self.state.sources(), "random": random_state(), "epoch": self._epoch})
 
-    def _capture(self, *, explicit: bool) -> bytes:
-        # In `step()` the buffers have changed in the forward pass, which a restart repeats.
-        changed = self._weights.changed_buffers() if explicit else []
+    def _digest(self) -> bytes:
+        """Of the sources and the random state. The list of devices is left out, because a restart may change it."""
+        generators = {name: value for name, value in random_state().items() if name != "devices"}
+        state = {"objects": self.state.sources(), "random": generators, "epoch": self._epoch}
+        return digest([plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX)])
+
+    def _capture(self, *, explicit: bool, **more: Any) -> bytes:
         state = {
-            "objects": {name: one.get() for name, one in self._objects.items()},
-            "groups": [{key: group[key] for key in group if key not in _FIXED_KEYS} for group in self._groups],
-            "buffers": {name: self._weights.tensor(name) for name in changed},
+            # In `step()` the buffers have changed in the forward pass, which a restart repeats.
+            **self.state.capture(buffers=explicit),
+            "followers": [one.capture() for one in self.followers],
+            "devices": self.state.devices(),
             "random": random_state(),
             "epoch": self._epoch,
             "explicit": explicit,
             "previous": None if explicit else self._previous,
-            "sources": None if explicit else digest([self._sources()]),
+            "sources": None if explicit else self._digest(),
         }
-        return plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX)
+        return _encode(state | more)
 
     def _store(self) -> None:
         if self._stored or self._record is None:
@@ -301,3 +437,7 @@ class Tracker:
             stored, self._stored = self._stored, False
             self._steps.result(storing)
             self._stored = stored
+
+
+def _encode(state: dict[str, Any]) -> bytes:
+    return plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX, devices=True)

@@ -153,6 +153,7 @@ def test_a_loader_with_worker_processes_continues_with_the_same_batch(servers, p
                     seen.add((optimizer.model.step, *batch.tolist()))
                     step_once(net, optimizer, 0)
                     if optimizer.model.step == until:
+                        loader.load_state_dict({})  # ends the worker, for which the garbage collector would wait 5 s
                         return
 
     expected, found, job = set(), set(), Job(servers)
@@ -303,11 +304,3 @@ def test_loaders_that_a_restart_could_not_restore_are_rejected(servers):
         with pytest.raises(errors.FailedPrecondition, match="fetched no batch"):
             loss_of(net, 1).backward()
     assert type(loader) is StatefulDataLoader
-
-
-def test_several_optimizers_are_not_resumed_one_step_apart(servers):
-    (net, optimizer, scheduler), (_, other, _) = made(Job(servers)), made(Job(servers))
-    with optimizer, other:
-        optimizer.track(scheduler=scheduler)
-        with pytest.raises(errors.FailedPrecondition, match="several DistributedOptimizers"):
-            step_once(net, optimizer, 0)

@@ -1,0 +1,208 @@
+"""A loop with several optimizers resumes exactly wherever it is interrupted, or names the cause."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+import torch
+from torch import nn
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import paramserver
+from paramserver import errors
+from tests.adapters.torch.ranks import Job, Net, assert_equal, loss_of, step_once
+
+ITERATIONS = 4
+
+
+class Killed(Exception):
+    pass
+
+
+def layers(rank, *sizes):
+    net = nn.Sequential(nn.Linear(*sizes[:2]), nn.BatchNorm1d(sizes[1]), nn.Tanh(), nn.Linear(*sizes[1:]))
+    draw = torch.Generator().manual_seed(rank)
+    for parameter in net.parameters():
+        parameter.data = torch.randn(parameter.shape, generator=draw) / 4
+    return net
+
+
+def gan(jobs, tracked, loop, losses, kill=None, critic_steps=1, rank=0):
+    """`tracked`: the optimizers that call track(), in that order. `kill`: (iteration, place)."""
+    nets = {"generator": layers(0, 4, 64, 32), "critic": layers(1, 32, 64, 1)}
+    generator, critic = nets.values()
+    draw = torch.Generator().manual_seed(rank)
+    loader = StatefulDataLoader(torch.randn(16, 32, generator=draw), batch_size=8)
+    with contextlib.ExitStack() as stack:
+        optimizers = {
+            name: stack.enter_context(job.wrap(torch.optim.Adam(net.parameters(), 0.01), net, rank))
+            for job, (name, net) in zip(jobs, nets.items(), strict=True)
+        }
+        schedulers = {name: torch.optim.lr_scheduler.ExponentialLR(one, 0.8) for name, one in optimizers.items()}
+        if len(tracked) == 1:
+            optimizers[tracked[0]].track(loader=loader, draw=draw, **schedulers)
+        else:
+            optimizers[tracked[0]].track(scheduler=schedulers[tracked[0]], draw=draw)
+            optimizers[tracked[1]].track(scheduler=schedulers[tracked[1]], loader=loader)
+        for real in loop(optimizers, loader):
+            iteration = optimizers["generator"].model.step
+
+            def reached(place, iteration=iteration):
+                if kill == (iteration, place):
+                    raise Killed
+
+            for count in range(critic_steps):
+                fake = generator(torch.randn(8, 4, generator=draw))
+                critic.zero_grad()
+                (critic(fake.detach()).sigmoid() - critic(real).sigmoid()).mean().backward()
+                optimizers["critic"].step()
+                reached(count)
+            generator.zero_grad()
+            loss = -critic(fake).sigmoid().mean()
+            loss.backward()
+            optimizers["generator"].step()
+            reached("end")
+            for scheduler in schedulers.values():
+                scheduler.step()
+            losses.add((iteration, loss.item()))
+        assert [one.model.step for one in optimizers.values()] == [ITERATIONS, ITERATIONS * critic_steps]
+    return nn.ModuleDict(nets)
+
+
+def by_epochs(optimizers, loader):
+    for _ in optimizers["generator"].epochs(ITERATIONS // 2):
+        yield from loader
+
+
+def by_steps(optimizers, loader):
+    batches = (batch for _ in range(ITERATIONS) for batch in loader)
+    for _ in optimizers["generator"].model.steps(ITERATIONS):
+        yield next(batches)
+
+
+@pytest.mark.parametrize(
+    ("tracked", "loop", "critic_steps"),
+    [
+        (["generator"], by_epochs, 1),
+        (["critic"], by_steps, 1),
+        (["critic", "generator"], by_epochs, 1),
+        (["generator", "critic"], by_steps, 2),
+    ],
+)
+def test_a_gan_that_is_killed_after_each_step_gives_the_same_bits(servers, caplog, tracked, loop, critic_steps):
+    expected, found, jobs = set(), set(), (Job(servers), Job(servers))
+    reference = gan((Job(servers), Job(servers)), tracked, loop, expected, None, critic_steps)
+    for iteration in range(2):
+        for place in (*range(critic_steps), "end"):
+            with pytest.raises(Killed):
+                gan(jobs, tracked, loop, found, (iteration, place), critic_steps)
+    assert_equal(gan(jobs, tracked, loop, found, None, critic_steps), reference)
+    assert found == expected
+    assert all("its weights are gone" in message for message in caplog.messages)
+    assert bool(caplog.messages) == (critic_steps > 1)
+
+
+def test_one_rank_restarts_between_the_two_steps_while_the_other_waits(servers):
+    def run(kill):
+        jobs = Job(servers, 2), Job(servers, 2)
+
+        def train(rank):
+            if rank and kill:
+                with pytest.raises(Killed):
+                    gan(jobs, ["generator"], by_steps, set(), kill, rank=rank)
+            return gan(jobs, ["generator"], by_steps, set(), rank=rank)
+
+        return jobs[0].run(train)[1]
+
+    assert_equal(run((2, 0)), run(None))
+
+
+def made(job, **options):
+    net = Net()
+    return net, job.wrap(torch.optim.SGD(net.parameters(), 0.1), net, **options)
+
+
+def test_an_optimizer_that_is_created_after_track_resumes_too(servers):
+    def run(jobs, kill=None):
+        last, tracked = made(jobs[0])
+        with tracked:
+            tracked.track()
+            first, other = made(jobs[1])
+            with other:
+                for step in tracked.model.steps(3):
+                    step_once(first, other, step)
+                    other.param_groups[0]["lr"] /= 2
+                    if step == kill:
+                        break
+                    step_once(last, tracked, step)
+        return first
+
+    jobs = Job(servers), Job(servers)
+    run(jobs, kill=1)
+    assert_equal(run(jobs), run((Job(servers), Job(servers))))
+    with pytest.raises(errors.FailedPrecondition, match=r"out of step: .* is at step 0, but was at step 3"):
+        run((jobs[0], Job(servers)))
+
+
+def without_a_beginning(first, second, _):
+    first()
+
+
+def tracked_steps_twice(first, second, batches):
+    next(batches), first(), first()
+
+
+def a_batch_for_each(first, second, batches):
+    for _ in range(2):
+        next(batches), first(), next(batches), second()
+
+
+@pytest.mark.parametrize("loop", [without_a_beginning, tracked_steps_twice, a_batch_for_each])
+def test_a_loop_whose_iterations_cannot_be_found_is_rejected(servers, loop):
+    (net, optimizer), (second, other) = made(Job(servers)), made(Job(servers))
+    loader = StatefulDataLoader(range(9))
+    with optimizer, other:
+        optimizer.track(loader=loader)
+        with pytest.raises(errors.FailedPrecondition, match=r"several optimizers.*optimizer that steps last"):
+            loop(lambda: step_once(net, optimizer, 0), lambda: step_once(second, other, 0), iter(loader))
+
+
+def test_gradients_that_a_restart_would_lose_are_reported(servers, caplog):
+    (net, optimizer), (second, other) = made(Job(servers)), made(Job(servers))
+    with optimizer, other:
+        optimizer.track()
+        for step in optimizer.model.steps(2):
+            loss_of(second, step).backward()
+            step_once(net, optimizer, step)
+        other.step()
+    assert "accumulates gradients over several steps" in caplog.text
+
+
+def test_optimizers_with_separate_records_cannot_step_in_turn(servers):
+    net, optimizer = made(Job(servers))
+    with optimizer:
+        optimizer.track()
+        step_once(net, optimizer, 0)
+        second, other = made(Job(servers))
+        with other:
+            other.track()
+            step_once(second, other, 0)
+            with pytest.raises(errors.FailedPrecondition, match="tracked separately"):
+                step_once(net, optimizer, 1)
+
+
+def test_elastic_training_is_rejected(servers):
+    (_, optimizer), (_, other) = made(Job(servers)), made(Job(servers), mode=paramserver.bsp(elastic=True))
+    with optimizer, other, pytest.raises(errors.FailedPrecondition, match="several optimizers in elastic training"):
+        optimizer.track()
+
+
+def test_the_original_optimizer_cannot_be_stepped_while_it_is_wrapped(servers):
+    net = Net()
+    original = torch.optim.SGD(net.parameters(), 0.1)
+    with Job(servers).wrap(original, net):
+        with pytest.raises(errors.FailedPrecondition, match=r"original SGD optimizer.*DistributedOptimizer"):
+            step_once(net, original, 0)
+        assert_equal(net, Net())
+    step_once(net, original, 0)

@@ -1,0 +1,86 @@
+"""The state of the global random number generators, and the devices to which a restart restores tracked state."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+
+def host_random_state() -> dict[str, Any]:
+    """The state of the global generators of Python, NumPy and PyTorch's CPU."""
+    version, words, gauss = random.getstate()
+    return {
+        "python": (version, np.array(words, np.uint32), gauss),
+        "numpy": np.random.get_state(legacy=False),
+        "torch": torch.get_rng_state(),
+    }
+
+
+def set_host_random_state(state: Mapping[str, Any]) -> None:
+    """Restore those generators of `host_random_state` that `state` contains."""
+    if "python" in state:
+        version, words, gauss = state["python"]
+        random.setstate((version, tuple(words.tolist()), gauss))
+    if "numpy" in state:
+        np.random.set_state(state["numpy"])
+    if "torch" in state:
+        torch.set_rng_state(state["torch"])
+
+
+def random_state() -> dict[str, Any]:
+    """The state of the host's generators, and of every device of the accelerators that this process has initialized."""
+    state = host_random_state() | {"cuda": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None}
+    devices = {}
+    for kind in sorted({"cuda", getattr(torch.accelerator.current_accelerator(), "type", "cuda")}):
+        module = torch.get_device_module(kind)
+        if getattr(module, "is_initialized", module.is_available)():  # MPS needs no initialization
+            for index in range(module.device_count()):
+                devices[f"{kind}:{index}"] = module.get_rng_state(torch.device(kind, index))
+    return state | {"devices": devices} if devices else state
+
+
+def set_random_state(state: Mapping[str, Any], moves: Mapping[str, str] | None = None) -> None:
+    """Restore a `random_state`, except for devices that this process lacks.
+
+    Args:
+        moves: for a device of the stored state, the device that has taken its place.
+    """
+    set_host_random_state(state)
+    stored = state.get("devices", {})
+    wanted = dict(stored)
+    if state["cuda"] is not None and torch.cuda.is_available():
+        wanted[f"cuda:{torch.cuda.current_device()}"] = state["cuda"]
+    wanted |= {new: stored[old] for old, new in (moves or {}).items() if old in stored}
+    for name, value in wanted.items():
+        if exists(name):
+            module = torch.get_device_module(name)
+            if hasattr(module, "init"):
+                module.init()  # otherwise an earlier manual_seed() would be applied later than this state
+            module.set_rng_state(value.cpu(), torch.device(name))
+
+
+@contextlib.contextmanager
+def random_state_kept() -> Iterator[None]:
+    before = random_state()
+    try:
+        yield
+    finally:
+        set_random_state(before)
+
+
+def exists(device: str) -> bool:
+    """Whether this process has an accelerator device such as "cuda:1"."""
+    kind, _, index = device.partition(":")
+    module = getattr(torch, kind, None)
+    return module is not None and module.is_available() and int(index or 0) < module.device_count()
+
+
+def moves_between(before: list[str], now: list[str]) -> dict[str, str]:
+    """Pairs the devices of a module before and after a restart, which may give a rank other GPUs."""
+    pairs = zip(before, now, strict=False)
+    return {old: new for old, new in pairs if old != "cpu" and old.partition(":")[0] == new.partition(":")[0]}
