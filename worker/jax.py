@@ -7,17 +7,14 @@
         grads = gradient(params, batch(state.step))  # jitted, as ever
         params, state = opt.step(grads, state)
 
-Owns the names of leaves, and the conversion of arrays between JAX and NumPy. A leaf's name is its path, joined by dots:
-{"dense": {"kernel": w}} is "dense.kernel", [w] is "0", and a field of a NamedTuple or dataclass has its own name. A
-slash in a key (Haiku) becomes a dot. A tree that is a single array is "value". Invariants: `step` and `pull` return the
-servers' bits, on the devices that the parameters of `init` were on; calls inside `jit` raise an error that says so; JAX
-is imported when it is first needed. Must not know: steps in flight, blocks, servers.
+`step` and `pull` return the servers' bits, on the devices that the parameters of `init` were on. Calls inside `jit`
+raise an error. `pytrees.py` names the leaves, and `optax_chain.py` translates optax's transformations.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,20 +22,20 @@ import numpy.typing as npt
 
 from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.wire.spec import Reduction
 from paramserver.worker.client import Client
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.model import Model
+from paramserver.worker.optax_chain import Recipe, check_callers
 from paramserver.worker.param_groups import Hyperparameters
+from paramserver.worker.pytrees import Form, difference, import_jax, traced
 from paramserver.worker.spec import Asynchronous, Bsp
 
 __all__ = ["Optimizer", "State", "named", "optimizer", "rebuilt"]
 
-ALONE = "value"
-"""The name of a tree that is a single array."""
-MASTER_HINT = (
-    "the servers keep float32: convert the parameters once (x.astype(jnp.float32)), and compute in what you like"
-)
+ROUNDING = 2.0**-20
+"""How far adding an update may move a weight from the servers' value, relative to the largest weight of its leaf."""
 
 
 class State(NamedTuple):
@@ -51,7 +48,7 @@ class State(NamedTuple):
 def optimizer(
     client: Client,
     name: str,
-    optimizer: OptimizerSpec,
+    optimizer: OptimizerSpec | Any,
     *,
     ranks: int | None = None,
     rank: int | None = None,
@@ -62,7 +59,8 @@ def optimizer(
     Args:
         client: The result of `paramserver.connect`.
         name: The model's name.
-        optimizer: A server-side optimizer, such as `paramserver.adam(1e-3)`.
+        optimizer: An optax transformation, such as a chain of `clip_by_global_norm` and `adam`, which the servers
+            apply to the mean gradient; or a server-side optimizer, such as `paramserver.adam(1e-3)`.
         ranks: The number of ranks. The default comes from `paramserver launch` or torchrun, or is 1.
         rank: The rank of this process. The default comes from the launcher, or is 0.
         **options: Arguments of `Client.model`: `mode`, `reduction`, `non_finite`, `block_bytes`, `log_codec`, `codec`,
@@ -70,8 +68,8 @@ def optimizer(
             `frozen` with the names of leaves.
 
     Raises:
-        InvalidArgument: An option is unknown, the mode is not `bsp()`, `asp()` or `ssp()`, or the rank is not a number.
-            `init` raises all other errors.
+        InvalidArgument: An option is unknown, the mode is not `bsp()`, `asp()` or `ssp()`, the rank is not a number,
+            or the servers cannot run a transformation. `init` raises all other errors.
     """
     unknown = sorted(set(options) - OPTIONS)
     if unknown:
@@ -81,7 +79,20 @@ def optimizer(
     if not isinstance(mode := options.get("mode") or Bsp(), Asynchronous) and mode != Bsp():
         raise InvalidArgument(f"mode {mode}", "expected paramserver.bsp(), asp() or ssp()")
     rank, ranks = rank_from_environment(rank, ranks)
-    return Optimizer(client, name, {"optimizer": optimizer, "ranks": ranks, "rank": rank, **options})
+    recipe = None
+    if not isinstance(optimizer, OptimizerSpec) and hasattr(optimizer, "update"):
+        recipe = Recipe(optimizer)
+        # In asynchronous training a step has one rank's gradient, so that is what optax would clip.
+        clipping = "clip_norm" if isinstance(mode, Asynchronous) else "max_grad_norm"
+        decided = {} if recipe.max_grad_norm is None else {clipping: recipe.max_grad_norm}
+        for option in ("param_groups", *decided):
+            if options.get(option) is not None:
+                raise InvalidArgument(f"{option}= cannot be combined with this optax transformation", _EITHER)
+        options |= decided
+    return Optimizer(client, name, {"optimizer": optimizer, "ranks": ranks, "rank": rank, **options}, recipe)
+
+
+_EITHER = "leave it out, or use a server-side optimizer such as paramserver.adam()"
 
 
 OPTIONS = frozenset(inspect.signature(Client.model).parameters) - {
@@ -92,8 +103,8 @@ OPTIONS = frozenset(inspect.signature(Client.model).parameters) - {
 class Optimizer:
     """An optax-style optimizer, as returned by `optimizer`. Call it outside `jit`, from one thread at a time.
 
-    `init` and `update` let it be the last element of an `optax.chain`. Prefer `step`, which returns the servers' exact
-    weights.
+    `init` and `update` let it take the place of an optax transformation, such as in Flax. Prefer `step`, which returns
+    the servers' exact weights.
 
     Examples:
         ```python
@@ -105,13 +116,19 @@ class Optimizer:
         ```
     """
 
-    def __init__(self, client: Client, name: str, asked: dict[str, Any]) -> None:
+    def __init__(self, client: Client, name: str, asked: dict[str, Any], recipe: Recipe | None = None) -> None:
         self._client = client
         self._name = name
         self._asked = asked
         self._frozen = frozenset(asked.get("frozen", ()))
         self._model: Model | None = None
-        self._form: _Form
+        self._form: Form
+        self._recipe = recipe
+        self._resumed = self._mask_checked = False
+        self._received: tuple[int, Mapping[str, Any]] | None = None
+        """The weights of the last step or pull, and the step that begins with them."""
+        self._magnitudes: dict[str, float] = {}
+        """The largest absolute value of each leaf before the last `update`."""
 
     @property
     def model(self) -> Model:
@@ -134,18 +151,20 @@ class Optimizer:
             InvalidArgument: A leaf is not a float32 array, or the call is inside `jit`.
             ParameterServerError: Any error of `Client.model`.
         """
-        form = _Form.of(params, "init")
+        form = Form.of(params, "init")
         if self._model is not None:
             if form.shapes != self._form.shapes:
                 raise FailedPrecondition(
-                    f"model {self._name!r} was opened with other parameters: {_difference(self._form, form)}",
+                    f"model {self._name!r} was opened with other parameters: {difference(self._form, form)}",
                     "make another optimizer for these, of another name",
                 )
             return State(self._model.step)
         values = form.host(params, master=True)
         initial = values if self._asked["rank"] == 0 else None
+        if self._recipe is not None:
+            self._asked |= self._recipe.options(params, list(form.shapes))
         self._model = self._client.model(self._name, form.shapes, initial=initial, **self._asked)
-        self._form = form
+        self._form, self._resumed = form, self._model.step > 0
         return State(self._model.step)
 
     def pull(self, *, timeout: float | None = None) -> Any:
@@ -161,7 +180,18 @@ class Optimizer:
             FailedPrecondition: `init` was not called.
             DeadlineExceeded: The call timed out.
         """
-        return self._form_of_model().tree(self.model.pull(timeout=timeout))
+        return self._form_of_model().tree(self._keep(self.model.pull(timeout=timeout)))
+
+    def weights(self) -> Any:
+        """Return the exact weights after the last step. Unlike `pull`, this contacts no server if they are known.
+
+        Returns:
+            A pytree with the structure and shapes given to `init`.
+
+        Raises:
+            ParameterServerError: Any error of `pull`.
+        """
+        return self._form_of_model().tree(self._current())
 
     def step(
         self,
@@ -178,7 +208,8 @@ class Optimizer:
                 float32 on the host. If None, the sum from `accumulate` is pushed.
             state: The last state that `init`, `step` or `update` returned.
             timeout: Seconds. The default is the client's timeout. After a timeout, `wait` continues the step.
-            hyperparameters: Values for this step only, such as `{"learning_rate": schedule(state.step)}`.
+            hyperparameters: Values for this step only, such as `{"learning_rate": schedule(state.step)}`. An optax
+                transformation provides its own.
 
         Returns:
             `(params, state)` after the step. The parameters are bit-identical to the servers' weights.
@@ -197,7 +228,7 @@ class Optimizer:
         """Run a step within the client's timeout, and return updates for `optax.apply_updates`.
 
         The updates are the servers' weights minus `params`, so adding them rounds. The error does not accumulate, but
-        only `step` gives bit-identical results after a worker restarts.
+        results are bit-identical after a worker restarts only if you continue with `weights()`, or use `step`.
 
         Args:
             grads: As in `step`.
@@ -209,19 +240,29 @@ class Optimizer:
             `(updates, state)`.
 
         Raises:
-            InvalidArgument: `params` is missing or has other names or shapes.
+            InvalidArgument: `params` is missing or has other names or shapes, or a transformation around this optimizer
+                would not have the effect that it has in optax.
+            FailedPrecondition: `params` are not the servers' weights.
             ParameterServerError: Any error of `step`.
         """
         if params is None:
             raise InvalidArgument("update() without params", "expected the weights that the updates are to be added to")
-        form = _Form.of(params, "update")
-        expected = self._form_of_model()
+        expected, spec = self._form_of_model(), self.model.spec
+        alone = spec.ranks == 1 or spec.mode.asynchronous
+        check_callers(alone=alone, averages=spec.reduction is Reduction.MEAN, resumed=self._resumed)
+        form = Form.of(params, "update", expected)
         if form.shapes != expected.shapes:
-            raise InvalidArgument(f"params: {_difference(expected, form)}", "expected those of init()")
-        form.check_there(form.leaves_of(params))  # before anything is sent, because the updates are computed from them
+            raise InvalidArgument(f"params: {difference(expected, form)}", "expected those of init()")
+        values = form.host(params)
+        # A state of another step is the more likely mistake, and the push reports it.
+        magnitudes = self._check_params(values) if _step_of(state, "update") == self.model.step else {}
         weights = self._push_pull(grads, state, None, "update", hyperparameters)
+        self._magnitudes = magnitudes
         pairs = zip(form.leaves(weights), form.leaves_of(params), strict=True)
-        return form.treedef.unflatten([after - before for after, before in pairs]), State(self.model.step)
+        step: Any = self.model.step
+        if all(name.endswith(".value") for name in form.shapes):
+            step = import_jax().numpy.asarray(step)  # nnx.Optimizer keeps only the arrays of a new state
+        return form.treedef.unflatten([after - before for after, before in pairs]), State(step)
 
     def accumulate(self, grads: Any, *, weight: float = 1.0) -> int:
         """Add `weight * grads` to a local sum, which `step(None, state)` pushes.
@@ -252,28 +293,60 @@ class Optimizer:
             FailedPrecondition: No step was pushed.
             ParameterServerError: Any error of `step`.
         """
-        weights = self.model.wait(timeout)
+        weights = self._keep(self.model.wait(timeout))
         return self._form.tree(weights), State(self.model.step)
 
     # --- parts
 
-    def _form_of_model(self) -> _Form:
+    def _form_of_model(self) -> Form:
         """Raises FailedPrecondition before `init`."""
         _ = self.model
         return self._form
 
+    def _keep(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
+        self._received = self.model.step, weights
+        return weights
+
+    def _current(self) -> Mapping[str, Any]:
+        if self._received is not None and self._received[0] == self.model.step:
+            return self._received[1]
+        return self._keep(self.model.pull())
+
+    def _check_params(self, params: Mapping[str, Any]) -> dict[str, float]:
+        """Returns the magnitude of each leaf. Raises FailedPrecondition if one is not the servers' beyond rounding."""
+        if self.model.spec.mode.asynchronous and self._received is None:
+            return {}  # other ranks may have changed the weights since this rank read them
+        weights, magnitudes = self._current(), {}
+        for name, values in params.items():
+            magnitudes[name] = float(np.abs(values).max(initial=0))
+            allowed = ROUNDING * max(magnitudes[name], self._magnitudes.get(name, 0.0))
+            if np.abs(values - weights[name]).max(initial=0) > allowed:
+                raise FailedPrecondition(
+                    f"leaf {name!r} of params differs from the servers' weights of step {self.model.step}",
+                    "begin with the weights of pull(), and apply the updates unchanged; nothing was sent",
+                )
+        return magnitudes
+
     def _named(self, grads: Any, call: str) -> dict[str, npt.NDArray[Any]]:
-        self._form_of_model()
-        arrays = _Form.of(grads, call).host(grads)
+        expected = self._form_of_model()
+        form = Form.of(grads, call, expected)
+        arrays = form.host(grads)
+        if self._recipe is not None and not self._mask_checked and form.shapes == expected.shapes:
+            self._recipe.check_mask(grads, list(form.shapes))
+            self._mask_checked = True
         return {name: array for name, array in arrays.items() if name not in self._frozen}
 
     def _push_pull(
         self, grads: Any | None, state: State, timeout: float | None, call: str, hyperparameters: Hyperparameters | None
     ) -> Any:
         gradients = None if grads is None else self._named(grads, call)
-        return self.model.push_pull(
-            gradients, step=_step_of(state, call), timeout=timeout, hyperparameters=hyperparameters
-        ).result()
+        step = _step_of(state, call)
+        if self._recipe is not None:
+            if hyperparameters is not None:
+                raise InvalidArgument("hyperparameters= cannot be combined with an optax transformation", _EITHER)
+            hyperparameters = self._recipe.hyperparameters(self.model.step)
+        future = self.model.push_pull(gradients, step=step, timeout=timeout, hyperparameters=hyperparameters)
+        return self._keep(future.result())
 
 
 def named(tree: Any) -> dict[str, npt.NDArray[Any]]:
@@ -285,7 +358,7 @@ def named(tree: Any) -> dict[str, npt.NDArray[Any]]:
     Raises:
         InvalidArgument: A leaf is not an array, two leaves have the same name, or the call is inside `jit`.
     """
-    return _Form.of(tree, "named").host(tree)
+    return Form.of(tree, "named").host(tree)
 
 
 def rebuilt(weights: Mapping[str, Any], like: Any) -> Any:
@@ -298,7 +371,7 @@ def rebuilt(weights: Mapping[str, Any], like: Any) -> Any:
     Raises:
         InvalidArgument: A leaf is missing or has another shape.
     """
-    form = _Form.of(like, "rebuilt")
+    form = Form.of(like, "rebuilt")
     problems = []
     for name, shape in form.shapes.items():
         if name not in weights:
@@ -312,138 +385,11 @@ def rebuilt(weights: Mapping[str, Any], like: Any) -> Any:
 
 def _step_of(state: Any, call: str) -> int:
     step = getattr(state, "step", None)
-    if isinstance(step, _jax().core.Tracer):
-        raise _traced(call, "the state")
+    if isinstance(step, import_jax().core.Tracer):
+        raise traced(call, "the state")
     try:
         return int(step.__index__())  # type: ignore[union-attr]
     except (AttributeError, TypeError):
         raise InvalidArgument(
             f"state: {type(state).__name__}", "expected what init(), step() or update() gave"
         ) from None
-
-
-class _Form:
-    """Structure, names and shapes of a pytree, and the devices of its leaves."""
-
-    def __init__(self, treedef: Any, shapes: dict[str, tuple[int, ...]], places: list[Any]) -> None:
-        self.treedef = treedef
-        self.shapes = shapes
-        self._places = places
-        """The sharding of each leaf; None: JAX chooses."""
-
-    @classmethod
-    def of(cls, tree: Any, call: str) -> _Form:
-        """Raises InvalidArgument."""
-        jax = _jax()
-        leaves, treedef = jax.tree_util.tree_flatten_with_path(tree)
-        if not leaves:
-            raise InvalidArgument(f"{call}(): a pytree without leaves", "expected one of arrays")
-        shapes: dict[str, tuple[int, ...]] = {}
-        paths: dict[str, str] = {}
-        places, problems = [], []
-        for path, leaf in leaves:
-            name, shown = _name(path), jax.tree_util.keystr(path) or "the tree itself"
-            if isinstance(leaf, jax.core.Tracer):
-                raise _traced(call, f"leaf {name!r}")
-            if name in shapes:
-                problems.append(f"leaves {paths[name]} and {shown}: expected names of their own, received {name!r}")
-            shape = getattr(leaf, "shape", () if isinstance(leaf, int | float) else None)
-            if shape is None or isinstance(leaf, jax.ShapeDtypeStruct):
-                problems.append(f"leaf {name!r}: expected an array, received {type(leaf).__name__}")
-                continue
-            shapes[name], paths[name] = tuple(shape), shown
-            places.append(leaf.sharding if isinstance(leaf, jax.Array) and getattr(leaf, "committed", True) else None)
-        if problems:
-            raise InvalidArgument(listed(problems))
-        return cls(treedef, shapes, places)
-
-    def host(self, tree: Any, *, master: bool = False) -> dict[str, npt.NDArray[Any]]:
-        """NumPy arrays by name. `master`: they must be float32, as the weights that are returned. Raises
-        InvalidArgument."""
-        found, problems = {}, []
-        leaves = self.leaves_of(tree)
-        self.check_there(leaves)
-        for leaf in leaves:
-            if hasattr(leaf, "copy_to_host_async"):
-                leaf.copy_to_host_async()  # starts all copies before the first one is waited for
-        for name, leaf in zip(self.shapes, leaves, strict=True):
-            try:
-                array = np.asarray(leaf)
-            except Exception as error:  # a key of random numbers, an array of other hosts
-                problems.append(
-                    f"leaf {name!r}: expected an array of floats, received one that cannot be read: {error}"
-                )
-                continue
-            if array.dtype == object:
-                problems.append(f"leaf {name!r}: expected an array of floats, received {type(leaf).__name__}")
-                continue
-            if master and array.dtype != np.float32:
-                problems.append(f"leaf {name!r}: expected float32, received {array.dtype}")
-            if array.dtype.kind == "V" and _jax().numpy.issubdtype(array.dtype, np.floating):
-                array = array.astype(np.float32)
-            found[name] = array
-        if problems:
-            raise InvalidArgument(listed(problems), MASTER_HINT if master else "")
-        return found
-
-    def check_there(self, leaves: list[Any]) -> None:
-        """Raises InvalidArgument for an array without values, because it was donated (donate_argnums of `jit`)."""
-        gone = [
-            f"leaf {name!r}: expected an array with values, received one that was deleted"
-            for name, leaf in zip(self.shapes, leaves, strict=True)
-            if hasattr(leaf, "is_deleted") and leaf.is_deleted()
-        ]
-        if gone:
-            raise InvalidArgument(listed(gone), "was it donated to a jitted function? use what that returned")
-
-    def leaves_of(self, tree: Any) -> list[Any]:
-        return list(_jax().tree_util.tree_leaves(tree))
-
-    def leaves(self, weights: Mapping[str, Any]) -> list[Any]:
-        """Arrays of JAX in the order of the leaves. They may share memory with `weights`, which must not change
-        again."""
-        return list(_jax().device_put([weights[name] for name in self.shapes], self._places))
-
-    def tree(self, weights: Mapping[str, Any]) -> Any:
-        return self.treedef.unflatten(self.leaves(weights))
-
-
-def _name(path: Iterable[Any]) -> str:
-    parts = []
-    for key in path:
-        for field in ("key", "idx", "name"):  # DictKey and FlattenedIndexKey, SequenceKey, GetAttrKey
-            if hasattr(key, field):
-                parts.append(str(getattr(key, field)))
-                break
-        else:
-            parts.append(str(key).strip("[]'\"."))
-    return ".".join(parts).replace("/", ".") or ALONE
-
-
-def _difference(expected: _Form, found: _Form) -> str:
-    """The differences in names and shapes, in one line."""
-    texts = []
-    for name in {**expected.shapes, **found.shapes}:
-        there, here = expected.shapes.get(name), found.shapes.get(name)
-        if there is None:
-            texts.append(f"leaf {name!r}: expected none of this name, received shape {here}")
-        elif here != there:
-            texts.append(
-                f"leaf {name!r}: expected shape {there}, received {'nothing' if here is None else f'shape {here}'}"
-            )
-    return listed(texts) or "the same leaves in another order"
-
-
-def _traced(call: str, what: str) -> InvalidArgument:
-    return InvalidArgument(
-        f"{call}() inside jit, grad or another transformation: {what}: expected an array, received a tracer",
-        f"jit what computes the gradients, and call {call}() with its results",
-    )
-
-
-def _jax() -> Any:
-    try:
-        import jax
-    except ImportError as error:
-        raise ImportError(f"paramserver.jax needs JAX ({error}): pip install 'paramserver[jax]'") from None
-    return jax
