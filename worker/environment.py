@@ -16,6 +16,8 @@ from paramserver.worker.errors import InvalidArgument
 
 SERVERS = "PARAMSERVER_SERVERS"
 SESSION = "PARAMSERVER_SESSION"
+LAUNCH = "PARAMSERVER_LAUNCH"
+"""Identifies one run of `paramserver launch`. It is equal for all ranks, and stays the same when a rank restarts."""
 TRANSPORT = "PARAMSERVER_TRANSPORT"
 TRANSPORTS = AUTO, GRPC = "auto", "grpc"
 """How gradients and weights travel: on connections of their own where servers offer them, or always over gRPC."""

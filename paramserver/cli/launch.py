@@ -43,6 +43,7 @@ examples:
 environment of each worker:
   {flags.SERVERS.environment}, PARAMSERVER_SESSION   used by connect() without arguments
   PARAMSERVER_RANK, PARAMSERVER_RANKS        the rank, from 0, and the number of workers
+  PARAMSERVER_LAUNCH                         identifies this launch for init_process_group("paramserver")
   RANK, WORLD_SIZE                           the same, under torchrun's names
   LOCAL_RANK, LOCAL_WORLD_SIZE               the same, on this machine
   GROUP_RANK, GROUP_WORLD_SIZE               with several machines: --node-rank and --nnodes
@@ -106,11 +107,13 @@ def run(values: flags.Values, problems: list[str]) -> int:
     place = machines.read(values, problems)
     flags.raise_problems(problems, "launch")
 
+    from dataclasses import replace
+
     from paramserver.cli.launcher import gpus
     from paramserver.cli.launcher.agent_link import AgentLink
     from paramserver.cli.launcher.children import interruptible
     from paramserver.cli.launcher.job import Job
-    from paramserver.cli.launcher.plan import JobPlan
+    from paramserver.cli.launcher.plan import JobPlan, launch_id
     from paramserver.lab.ports import ReservedPorts
 
     with ExitStack() as stack:
@@ -139,12 +142,13 @@ def run(values: flags.Values, problems: list[str]) -> int:
             stack.enter_context(servers.running())
             services.append(servers)
         agent, check = None, servers.check if servers else lambda: None
+        launch = launch_id(command, int.from_bytes(os.urandom(5)))
         if place.nodes > 1 or place.hosts or plan.watchdog:
             agent = stack.enter_context(AgentLink(plan, place, values["watchdog"], say))
-            agent.join(check)
+            launch = agent.join(check) or launch
             services.append(agent)
         try:
-            job = Job(plan, (sys.stdout.buffer, sys.stderr.buffer), say, services)
+            job = Job(replace(plan, launch=launch), (sys.stdout.buffer, sys.stderr.buffer), say, services)
             code = job.run()
             if agent is not None:
                 agent.leave(job, check)

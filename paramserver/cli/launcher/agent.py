@@ -56,12 +56,12 @@ def main() -> NoReturn:
         _in_background(lambda: watchdog.run(settings.servers, settings.sessions, watchdog_s, partial(_emit, "hung")))
     try:
         if settings.nodes == 1 and not settings.colocated:
-            _emit("joined")
+            _emit("joined", 0)
             orders.get()
         else:
             rendezvous = Rendezvous(settings, _say)
             rendezvous.join()
-            _emit("joined")
+            _emit("joined", rendezvous.launch)
             rendezvous.leave(*rendezvous.stay(orders))
     except CommandError as error:
         _emit("failed", error.code, error.cause, error.hint)

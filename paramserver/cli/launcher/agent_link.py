@@ -20,7 +20,7 @@ from paramserver.cli.codes import CommandError
 from paramserver.cli.launcher.children import RESTARTS_MAX, shielded
 from paramserver.cli.launcher.job import TICK_S, Job
 from paramserver.cli.launcher.machines import Place
-from paramserver.cli.launcher.plan import JobPlan
+from paramserver.cli.launcher.plan import JobPlan, launch_id
 from paramserver.cli.launcher.workers import READ_BYTES, how_it_ended
 from paramserver.lab.processes import tied
 
@@ -57,8 +57,9 @@ class AgentLink:
     def pids(self) -> set[int]:
         return {self._process.pid}
 
-    def join(self, check: Callable[[], None]) -> None:
-        """Wait until this launcher holds its node rank, and call `check` meanwhile. Raises CommandError."""
+    def join(self, check: Callable[[], None]) -> str:
+        """Wait until this launcher holds its node rank, and call `check` meanwhile. Returns the identifier of the
+        launch that the machines share, which is empty for a single machine. Raises CommandError."""
         while True:
             code = self._process.poll()
             events = self._events(TICK_S)
@@ -67,7 +68,8 @@ class AgentLink:
                 if kind == "failed":
                     raise CommandError(fields[1], fields[2], code=fields[0])
                 if kind == "joined":
-                    return
+                    self._settings["launch"] = fields[0]  # for an agent that is restarted
+                    return launch_id(self._place.job_id, fields[0]) if fields[0] else ""
             if code is not None:
                 raise CommandError(f"the launcher's agent {how_it_ended(code)}", code=codes.INTERNAL)
 

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+
+
+def launch_id(job: object, number: int) -> str:
+    """Identifies a launch. The part before the dot is the same whenever that job is launched."""
+    return f"{zlib.crc32(ascii(job).encode()):08x}.{number}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +34,8 @@ class JobPlan:
     """If set, this machine's workers form one process group, which holds one rank of the model."""
     warm: bool = True
     watchdog: bool = False
+    launch: str = ""
+    """Identifies this run of the launcher, and of the job's other launchers, for `torch.distributed` calls."""
 
     def rank(self, local: int) -> int:
         """The worker's number in the entire job, which messages and file names use."""
@@ -57,6 +65,8 @@ class JobPlan:
             told |= {"PARAMSERVER_RANK": self.node_rank, "PARAMSERVER_RANKS": self.nodes}
             told |= {"RANK": local, "WORLD_SIZE": self.workers}
             told |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": self.master_port}
+        elif self.launch:
+            told["PARAMSERVER_LAUNCH"] = self.launch
         if self.watchdog:
             told["PYTHONFAULTHANDLER"] = 1  # Python then prints its stacks on SIGABRT
         usual = {"PYTHONUNBUFFERED": "1"}  # so that lines arrive as soon as they are printed

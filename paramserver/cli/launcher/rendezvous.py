@@ -2,7 +2,8 @@
 
 Each launcher holds the lock `JOB.node-K`, under a client name that contains its host and flags. So the list of locks
 shows which machines are present, and whether they agree. If the launchers run the servers, they meet at the barrier
-`JOB.finished` before they stop them.
+`JOB.finished` before they stop them. Each launcher also holds `JOB.launch-N.K`, from which a later one learns the
+number N of the running launch. The barrier `JOB.left-K` stores the last launch that a machine has finished.
 """
 
 from __future__ import annotations
@@ -55,6 +56,8 @@ class Settings:
     """The number of ranks of the job's models."""
     sessions: list[str]
     """The session files of this machine's workers."""
+    launch: int = 0
+    """The number of the launch, if an earlier agent of this launcher has joined it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,9 @@ class Rendezvous:
         self._started_s = time.monotonic()
         self._client: Client
         self._lock: Lock
+        self.launch = settings.launch
+        self._launch_lock: Lock | None = None
+        self._left = f"{settings.job_id}.left-{settings.node_rank}"
         self._barrier, self._passed = f"{settings.job_id}.finished", 0
         self._present: dict[int, Holder] = {}
         self._absent: set[int] = set()
@@ -87,6 +93,7 @@ class Rendezvous:
                 if not (hasattr(self, "_lock") and self._lock.held):
                     self._acquire()
                 self._check_flags()
+                self._join_launch()
                 self._await_free_ranks()
                 break
             except ParameterServerError as error:
@@ -106,11 +113,15 @@ class Rendezvous:
     def leave(self, finished: bool, grace_s: float) -> None:
         """If the workers have `finished`, wait for those of the other machines; otherwise wait at most `grace_s`."""
         serves = self._settings.colocated
+        if finished:
+            with contextlib.suppress(ParameterServerError):
+                self._client.barrier(self._left, parties=1, step=self.launch)
         if finished and serves:
             self._await_the_others()
         end_s = time.monotonic() + (DEPARTURE_S if finished else grace_s)
-        with contextlib.suppress(LockLost):
-            self._lock.release()
+        for lock in filter(None, (self._launch_lock, self._lock)):
+            with contextlib.suppress(LockLost):
+                lock.release()
         while serves and time.monotonic() < end_s:
             with contextlib.suppress(ParameterServerError):
                 if not self._holders():
@@ -121,9 +132,27 @@ class Rendezvous:
 
     # --- locks
 
-    def _holders(self) -> dict[int, Holder]:
+    def _locks(self) -> pb.ListLocksResponse:
         calls, catalogue = self._client._calls, self._client._catalogue
-        found: pb.ListLocksResponse = calls.result(calls.start(list_locks(catalogue), CALL_S, "listing the machines"))
+        return calls.result(calls.start(list_locks(catalogue), CALL_S, "listing the machines"))
+
+    def _join_launch(self) -> None:
+        """Take the number of the launch from another launcher, or begin a launch, and publish the number as a lock."""
+        if self._launch_lock is not None and self._launch_lock.held:
+            return
+        own, prefix = self._settings, f"{self._settings.job_id}.launch-"
+        with self._client.lock(f"{own.job_id}.launch", lease=LEASE_S) as turn:
+            found, pattern = self._locks(), re.compile(rf"{re.escape(prefix)}(\d+)\.\d+")
+            running = (int(match[1]) for one in found.locks if one.queue and (match := pattern.fullmatch(one.name)))
+            # Slower machines may still be in a launch that this machine has finished.
+            finished = max([0, *(one.passed_step for one in found.barriers if one.name == self._left)])
+            self.launch = self.launch or max((one for one in running if one > finished), default=turn.token)
+            lock = self._client.lock(f"{prefix}{self.launch}.{own.node_rank}", lease=LEASE_S, timeout=2 * LEASE_S)
+            lock.acquire()
+            self._launch_lock = lock
+
+    def _holders(self) -> dict[int, Holder]:
+        found = self._locks()
         self._passed = max([0, *(one.passed_step for one in found.barriers if one.name == self._barrier)])
         holders = {}
         for lock in found.locks:
@@ -204,6 +233,7 @@ class Rendezvous:
             with contextlib.suppress(LockLost):
                 self._lock.release()
             self._acquire()
+        self._join_launch()
         before, self._present = self._present, {}
         for node_rank, holder in self._holders().items():
             if holder.flags == own.flags:
