@@ -93,8 +93,10 @@ nav:
   - Guides:
       - Frameworks:
           - guide/pytorch.md
+      - guide/collectives.md
           - guide/slow-links.md
           - guide/transformers.md
+      - guide/accelerate.md
           - guide/lightning.md
           - guide/keras.md
           - guide/jax.md

@@ -65,3 +65,8 @@ class Gathers:
         return self._handle.calls.start(
             work(), timeout, f"gather for step {step} of {self._handle.name!r}", engine.values.why
         )
+
+
+def gather_once(steps: Steps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
+    """As `Model.gather`, for a caller that never uses a key twice for one step."""
+    return steps.result(Gathers(steps._handle, steps).start(value, step, key, timeout))

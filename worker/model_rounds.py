@@ -134,6 +134,7 @@ class Rounds:
 
         future = self._handle.calls.start(work(), timeout, f"round {current} of {self._handle.name!r}", member.why)
         self._steps.pending = future
+        self._steps.report("push")
         return future
 
     def _member_engine(self) -> MemberEngine:

@@ -52,6 +52,10 @@ T = TypeVar("T")
 
 log = logging.getLogger("paramserver")
 
+observers: list[Callable[[str, Steps, int], None]] = []
+"""Each receives the events of all training loops: "step" begins, a tracked loader has a "fetch", the "epoch" of that
+number begins, the loop up to that number has its "end", and "push"."""
+
 
 def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str = "step") -> str:
     """The warning for a training that is started again after it has ended."""
@@ -165,8 +169,14 @@ class Steps:
             if self.between_steps is not None:
                 self.between_steps()
             if (step := self.step) >= until:
+                self.report("end", until)
                 return
+            self.report("step")
             yield step
+
+    def report(self, event: str, number: int = 0) -> None:
+        for observer in observers:
+            observer(event, self, number)
 
     # --- pushing
 
@@ -487,6 +497,7 @@ class Steps:
         return () if part is None else frozenset(range(self._handle.engine.layout.blocks)) - part.blocks
 
     def _future(self, work: Coroutine[Any, Any, T], budget: Budget) -> Future[T]:
+        self.report("push")
         return self._handle.calls.start_step(
             work, budget, f"step {self._handle.engine.step} of {self._handle.name!r}", self._handle.engine.why
         )

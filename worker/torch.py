@@ -18,14 +18,18 @@ import torch
 from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.pytorch import collectives
 from paramserver.worker.pytorch.gradients import Scaling
 from paramserver.worker.pytorch.hyperparameters import check_no_state
 from paramserver.worker.pytorch.multi_process import MultiProcess
 from paramserver.worker.pytorch.participant import Participant
 from paramserver.worker.pytorch.process_group import ProcessGroup, is_distributed
 from paramserver.worker.pytorch.single_process import SingleProcess
+from paramserver.worker.pytorch.sync_batchnorm import SyncBatchNorms
 
 __all__ = ["DistributedOptimizer"]
+
+collectives.register()
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
@@ -107,6 +111,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         participant: Participant
         # The released versions treat each process as a rank if a subclass is given a DDP module.
         if process_group is not None or (type(self) is DistributedOptimizer and is_distributed(named_parameters)):
+            if collectives.is_active():
+                raise collectives.unsupported("a process group as one rank (DDP, FSDP2 or process_group=)")
             participant = MultiProcess(self, optimizer, named_parameters, process_group=process_group, **options)
         else:
             participant = SingleProcess(self, optimizer, named_parameters, **options)
@@ -118,6 +124,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._participant = participant
         self._timeout = timeout
         self.model = participant.model
+        self._norms = SyncBatchNorms(named_parameters, self.param_groups, participant.processes)
         self._guard = None if self._stock is None else self._stock.register_step_pre_hook(_reject_step)
         try:
             participant.join(elastic=getattr(options.get("mode"), "elastic", False))
@@ -156,6 +163,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if closure is not None and not participant.waiting:
                 with torch.enable_grad():
                     loss = closure()
+            self._norms.check()
             if hasattr(self, "found_inf"):
                 scaling = Scaling(getattr(self, "grad_scale", None), bool(self.found_inf))
             if participant.step(scaling, self._timeout if timeout is None else timeout):
@@ -228,6 +236,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Mark the point at which a restart resumes, before the step's first batch is fetched. `model.steps` and a
         tracked `StatefulDataLoader` do this automatically; other loops may call it. Raises what `track` raises."""
         self._participant.begin_step()
+        collectives.report(self.model, "step")
 
     def state_dict(self) -> dict[str, Any]:
         """The hyperparameters and the step. Moments stay on the servers; `model.save` includes them. Raises nothing."""

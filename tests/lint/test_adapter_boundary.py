@@ -27,7 +27,7 @@ def violations(source):
 
 
 def test_no_adapter_uses_a_private_member_of_model():
-    files = [WORKER / name for name in ADAPTERS] + [one for name in PACKAGES for one in (WORKER / name).glob("*.py")]
+    files = [WORKER / name for name in ADAPTERS] + [one for name in PACKAGES for one in (WORKER / name).rglob("*.py")]
     found = {str(file.relative_to(WORKER)): violations(file.read_text()) for file in files}
     assert {name: lines for name, lines in found.items() if lines} == {}
 

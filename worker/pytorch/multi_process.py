@@ -95,6 +95,10 @@ class MultiProcess(Participant):
             self._closing = undo.pop_all()
 
     @property
+    def processes(self) -> int:
+        return self._shared.ranks * self._group.size
+
+    @property
     def waiting(self) -> bool:
         return self._in_flight
 

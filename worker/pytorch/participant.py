@@ -106,6 +106,11 @@ class Participant(abc.ABC):
             self._checked = True
 
     @property
+    def processes(self) -> int:
+        """The number of processes that share the global batch."""
+        return self.model.spec.ranks
+
+    @property
     @abc.abstractmethod
     def waiting(self) -> bool:
         """Whether a step was submitted and is not done."""

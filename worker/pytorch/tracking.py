@@ -27,6 +27,7 @@ from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model, steps_of
 from paramserver.worker.model_steps import Steps
+from paramserver.worker.pytorch import collectives
 from paramserver.worker.pytorch.followers import Follower
 from paramserver.worker.pytorch.optimizer_state import OptimizerState
 from paramserver.worker.pytorch.random_state import exists, moves_between, random_state, set_random_state
@@ -223,9 +224,11 @@ class Tracker:
             self._capture_beginning(self._resumed)
             self._resumed = None  # a finished run is extended, so the way into the next epoch is not a repetition
         while self._epoch < count:
+            collectives.report(self.model, "epoch", self._epoch)
             yield self._epoch
             self._epoch += 1
         self._begin(ended=True)
+        collectives.report(self.model, "end", count)
 
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
         tracked = next((one for one in self._loaders if one.target is loader), None)
@@ -278,6 +281,7 @@ class Tracker:
                 loader.ended_within_step()
             raise
         self._fetched, self._followed = True, dict.fromkeys(self._followed, True)
+        collectives.report(self.model, "fetch")
         return batch
 
     def _warn_about_draws(self) -> None:

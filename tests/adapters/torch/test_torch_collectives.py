@@ -1,0 +1,384 @@
+"""The "paramserver" backend of torch.distributed. Ranks are threads, each with its own default process group."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import sys
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.testing._internal.distributed.multi_threaded_pg import ThreadLocalWorld
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import paramserver
+from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
+from paramserver.worker.pytorch.collectives import backend
+from paramserver.worker.pytorch.collectives.exchange import BYTES_MAX
+from tests.adapters.torch.ranks import Job
+
+_launches = itertools.count()
+
+
+class Crash(Exception):
+    pass
+
+
+class Launch(Job):
+    """Runs a script on two ranks, and runs it again on a rank that raises Crash."""
+
+    def __init__(self, servers, monkeypatch):
+        super().__init__(servers, 2)
+        self._monkeypatch = monkeypatch
+        self.again()
+
+    def again(self):
+        self._monkeypatch.setenv("PARAMSERVER_LAUNCH", f"{self.name}.{next(_launches)}")
+
+    def process(self, script, rank):
+        dist.init_process_group("paramserver", rank=rank, world_size=2, timeout=timedelta(seconds=60))
+        try:
+            return script(rank)
+        finally:
+            dist.destroy_process_group()
+            del backend._exchanges[os.environ["PARAMSERVER_LAUNCH"], rank]
+
+    def start(self, script):
+        def supervise(rank):
+            while True:
+                try:
+                    return self.process(script, rank)
+                except Crash:
+                    continue
+                except FailedPrecondition as error:
+                    return str(error)
+
+        return self.run(supervise)
+
+    @contextlib.contextmanager
+    def training(self, rank):
+        """An optimizer, and a function that makes a step."""
+        net = torch.nn.Linear(2, 1)
+
+        def step():
+            optimizer.zero_grad()
+            net(torch.full((2,), rank + 1.0)).sum().backward()
+            optimizer.step()
+
+        with self.wrap(torch.optim.SGD(net.parameters(), lr=0.1), net, rank) as optimizer:
+            yield optimizer, step
+
+
+@pytest.fixture
+def launch(servers, monkeypatch):
+    monkeypatch.setenv("PARAMSERVER_SERVERS", servers)
+    monkeypatch.setattr(dist.distributed_c10d, "_world", ThreadLocalWorld())
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # init_process_group replaces it
+    torch._C._distributed_c10d._set_thread_isolation_mode(True)
+    yield Launch(servers, monkeypatch)
+    torch._C._distributed_c10d._set_thread_isolation_mode(False)
+
+
+def total(value):
+    tensor = torch.tensor(value)
+    dist.all_reduce(tensor)
+    return tensor.item()
+
+
+def test_every_operation_gives_the_result_that_pytorch_documents(launch):
+    def script(rank):
+        assert (dist.get_rank(), dist.get_world_size(), dist.get_backend()) == (rank, 2, "paramserver")
+        assert list(torch.utils.data.DistributedSampler(range(4), shuffle=False)) == [rank, rank + 2]
+        dist.barrier()
+        expected = {"SUM": 18, "AVG": 9, "PRODUCT": 72, "MIN": 6, "MAX": 12, "BAND": 4, "BOR": 14, "BXOR": 10}
+        for name, result in expected.items():
+            dist.all_reduce(value := torch.tensor(6 + 6 * rank), getattr(dist.ReduceOp, name))
+            assert value.item() == result, name
+
+        def own():
+            return torch.tensor([1, 2], dtype=torch.bfloat16) + 2 * rank
+
+        work = dist.all_reduce(value := own().requires_grad_(), async_op=True, group=dist.new_group())
+        assert work.wait()
+        assert value.tolist() == work.get_future().wait()[0].tolist() == [4, 6]
+        dist.reduce(value := own(), 1)
+        assert value.tolist() == ([4, 6] if rank else [1, 2])
+        dist.broadcast(value := own(), 1)
+        assert value.tolist() == [3, 4]
+        dist.all_gather(values := [own(), own()], own())
+        assert torch.cat(values).tolist() == [1, 2, 3, 4]
+        dist.all_gather_into_tensor(value := own().repeat(2), own())
+        assert value.tolist() == [1, 2, 3, 4]
+        dist.gather(own(), values := [own(), own()] if rank else None, 1)
+        assert not rank or torch.cat(values).tolist() == [1, 2, 3, 4]
+        dist.scatter(value := own(), [own() * 2, own() * 3] if rank else None, 1)
+        assert value.tolist() == ([9, 12] if rank else [6, 8])
+        dist.reduce_scatter(value := own(), [own(), own() * 2])
+        assert value.tolist() == ([8, 12] if rank else [4, 6])
+        dist.reduce_scatter_tensor(value := own()[:1], own())
+        assert value.tolist() == [4 + 2 * rank]
+
+        dist.all_gather_object(objects := [None, None], {"rank": "x" * rank})
+        assert objects == [{"rank": ""}, {"rank": "x"}]
+        dist.broadcast_object_list(objects := [rank, range(rank + 3)], 1)
+        assert objects == [1, range(4)]
+        dist.gather_object(rank, objects := None if rank else [None, None], 0)
+        assert rank or objects == [0, 1]
+        dist.scatter_object_list(objects := [None], ["a", "bc"], 0)
+        assert objects == [["a", "bc"][rank]]
+
+    assert launch.start(script) == [None, None]
+
+
+def test_the_size_limit_is_exact_and_both_ranks_reject_more_without_waiting(launch):
+    def script(rank):
+        dist.broadcast(value := torch.arange(BYTES_MAX // 8) * rank, 1)
+        assert torch.equal(value, torch.arange(BYTES_MAX // 8))
+        for call in (dist.all_reduce, lambda tensor: dist.broadcast(tensor, 0)):
+            with pytest.raises(InvalidArgument, match=f"{BYTES_MAX + 1} bytes exceeds the limit of {BYTES_MAX}"):
+                call(torch.zeros(BYTES_MAX + 1, dtype=torch.uint8))
+        with pytest.raises(InvalidArgument, match="exceeds the limit"):
+            dist.all_gather_object([None, None], bytes(BYTES_MAX * rank))
+        return total(rank + 1)
+
+    assert launch.start(script) == [3, 3]
+
+
+def sharded(net):
+    return fully_shard(net, mesh=dist.init_device_mesh("cpu", (2,)))
+
+
+@pytest.mark.parametrize(
+    ("name", "call"),
+    [
+        ("send", lambda x: dist.send(x, 1)),
+        ("recv", lambda x: dist.recv(x)),
+        ("send", lambda x: dist.batch_isend_irecv([dist.P2POp(dist.isend, x, 1)])),
+        ("all_to_all", lambda x: dist.all_to_all_single(x, x.clone())),
+        ("a group of only some ranks", lambda x: dist.barrier(dist.new_group([0]))),
+        ("another backend", lambda x: dist.barrier(dist.new_group(backend="gloo"))),
+        ("DistributedDataParallel", lambda x: DistributedDataParallel(torch.nn.Linear(2, 2))),
+        ("FSDP", lambda x: sharded(torch.nn.Linear(2, 2))(x)),
+        ("FSDP", lambda x: sharded(torch.nn.Linear(2, BYTES_MAX))(x)),
+        ("FSDP2", lambda x: Job("unused").wrap(paramserver.sgd(1.0), sharded(torch.nn.Linear(2, 2)))),
+    ],
+)
+def test_what_is_not_supported_raises_by_name(launch, name, call):
+    with pytest.raises((FailedPrecondition, RuntimeError), match=f'{name}.* is not supported by the "paramserver"'):
+        launch.process(lambda rank: call(torch.ones(2)), 0)
+
+
+def test_the_backend_needs_the_launcher_and_other_backends_still_meet_as_before(launch, monkeypatch):
+    monkeypatch.delenv("PARAMSERVER_LAUNCH")
+    monkeypatch.delenv("MASTER_ADDR", raising=False)
+    with pytest.raises(FailedPrecondition, match="paramserver launch"):
+        dist.init_process_group("paramserver")
+    with pytest.raises(ValueError, match="MASTER_ADDR"):
+        dist.init_process_group("gloo", rank=0, world_size=1)
+
+
+def test_a_rank_that_does_not_call_is_named(launch):
+    def script(rank):
+        exchange = dist.group.WORLD.exchange
+        exchange._model(None)
+        for exchange.timeout in (2, 10, 60):  # the servers name the rank after one second, or later under load
+            with pytest.raises(DeadlineExceeded, match=r"all_reduce.*call \d in the set-up") as raised:
+                total(1)
+            if "no value from rank 1" in str(raised.value):
+                return
+        raise raised.value
+
+    launch.process(script, 0)
+
+
+def test_ranks_that_make_different_calls_both_raise(launch):
+    for error in launch.start(lambda rank: total(1) if rank else dist.barrier()):
+        assert "barrier" in error
+        assert "all_reduce(SUM) of int64[]" in error
+
+
+@pytest.mark.parametrize("early", [False, True], ids=["after", "before"])
+def test_a_rank_that_restarts_at_any_call_gets_the_value_of_that_call(launch, early):
+    """Every call has the same operation and shape. Rank 1 crashes once just before, or after, each of them."""
+    crashed = set()
+
+    def call(rank, label):
+        def crash():
+            if rank and label not in crashed:
+                crashed.add(label)
+                raise Crash
+
+        number = int.from_bytes(label.encode()) % 1_000_003
+        if early:
+            crash()
+        assert total(number * (rank + 1)) == 3 * number, label
+        crash()
+
+    def script(rank):
+        call(rank, "set-up")
+        with launch.training(rank) as (optimizer, step):
+            loader = StatefulDataLoader(range(3))
+            optimizer.track(loader=loader)
+            call(rank, "before the loop")
+            for epoch in optimizer.epochs(2):
+                call(rank, f"epoch {epoch}")
+                for batch in loader:
+                    call(rank, f"before {3 * epoch + batch.item()}")
+                    step()
+                    call(rank, f"after {3 * epoch + batch.item()}")
+                call(rank, f"end of {epoch}")
+            call(rank, "after the loop")
+        call(rank, "closed")
+
+    assert launch.start(script) == [None, None]
+    assert len(crashed) == 20
+
+
+def test_a_restart_passes_through_finished_loops_and_a_loop_that_was_left_early(launch):
+    crashes = {3, 5, "closed"}
+
+    def crash(rank, point):
+        if rank and point in crashes:
+            crashes.remove(point)
+            raise Crash
+
+    def script(rank):
+        found = []
+        with launch.training(rank) as (optimizer, step):
+            optimizer.track()
+            for until in (2, 4, 100):
+                found.append(total(optimizer.model.step))
+                for number in optimizer.model.steps(until):
+                    step()
+                    crash(rank, number)
+                    if total(number) == 10:
+                        break
+            found.append(total(optimizer.model.step))
+        crash(rank, "closed")
+        return [*found, total(7)]
+
+    assert launch.start(script) == [[0, 4, 8, 12, 14]] * 2
+    assert not crashes
+
+
+@pytest.mark.parametrize("last", [False, True])
+def test_a_rank_that_restarts_past_a_call_without_track_is_named(launch, last):
+    crashes = [2 if last else 1]
+
+    def script(rank):
+        with launch.training(rank) as (optimizer, step):
+            for number in optimizer.model.steps(3):
+                step()
+                if rank and number in crashes:
+                    crashes.clear()
+                    raise Crash
+                try:
+                    total(1)
+                except FailedPrecondition as error:
+                    errors.append(str(error))
+
+    errors = []
+    assert launch.start(script) == [None, None]
+    (error,) = errors
+    assert "the ranks [1] left the run or were restarted past all_reduce" in error
+    assert "track()" in error
+
+
+@pytest.mark.parametrize("change", ["skips", "adds"])
+def test_a_restarted_rank_that_makes_other_set_up_calls_gets_an_error(launch, change):
+    def script(rank):
+        if not (restarted and change == "skips"):
+            total(1)
+        total(2)
+        if restarted:
+            total(3)
+        with launch.training(rank) as (optimizer, step):
+            for _ in optimizer.model.steps(1):
+                step()
+
+    restarted = False
+    assert launch.start(script) == [None, None]
+    restarted = True
+    errors = launch.start(script)
+    expected = "from another line" if change == "skips" else "no call, because its training loop began"
+    assert all("before its restart" in error and expected in error for error in errors)
+
+
+@pytest.mark.parametrize("loop", ["unmarked", "call before the fetch", "fetch before the loop"])
+def test_a_loop_whose_calls_a_restart_could_confuse_raises_also_after_the_restart(launch, loop):
+    def script(rank):
+        with launch.training(rank) as (optimizer, step):
+            loader = StatefulDataLoader(range(9))
+            optimizer.track(loader=None if loop == "unmarked" else loader)
+            batches = iter(loader)
+            if loop == "fetch before the loop":
+                next(batches)
+                total(0)
+                optimizer.begin_step()
+            while optimizer.model.step < 3:
+                values.append(total(optimizer.model.step))
+                next(batches)
+                step()
+
+    values = []
+    for _ in range(2):
+        assert all("a restarted rank could not tell all_reduce" in error for error in launch.start(script))
+    assert values == ([] if loop == "fetch before the loop" else [0, 0])
+
+
+def test_a_new_launch_and_a_new_group_get_new_values_and_old_models_are_deleted(launch):
+    def script(rank):
+        first = total(value)
+        dist.destroy_process_group()
+        dist.init_process_group("paramserver", rank=rank, world_size=2)
+        return first, total(value + 1)
+
+    for value in (1, 5):
+        launch.again()
+        assert launch.start(script) == [(2 * value, 2 * value + 2)] * 2
+    with paramserver.connect() as client:
+        names = [one.name for one in client.models() if one.name.startswith(f"torch.distributed.{launch.name}.")]
+    assert names == [f"torch.distributed.{os.environ['PARAMSERVER_LAUNCH']}"]
+
+
+# --- SyncBatchNorm
+
+
+def train_with_sync_batchnorm(job, rank, *, late=False, pairs=False, training=True):
+    net = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2, affine=not pairs)).train(training)
+    if not late:
+        torch.nn.SyncBatchNorm.convert_sync_batchnorm(net)
+    with job.wrap(torch.optim.SGD(net.parameters(), lr=0.1), net.named_parameters() if pairs else net, rank) as wrapped:
+        torch.nn.SyncBatchNorm.convert_sync_batchnorm(net) if late else None
+        net(torch.arange(6.0).reshape(3, 2) + rank).square().sum().backward()
+        wrapped.step()
+        return wrapped.model.step
+
+
+@pytest.mark.parametrize("options", [{}, {"late": True}, {"pairs": True}])
+def test_sync_batchnorm_raises_without_a_process_group(servers, options):
+    with pytest.raises(FailedPrecondition, match="SyncBatchNorm cannot synchronize"):
+        train_with_sync_batchnorm(Job(servers, 2), 0, **options)
+
+
+def test_sync_batchnorm_raises_with_the_backend(launch):
+    with pytest.raises((FailedPrecondition, ValueError), match="SyncBatchNorm"):  # on a CPU, PyTorch itself rejects it
+        launch.process(lambda rank: train_with_sync_batchnorm(launch, rank), 0)
+
+    def as_on_a_gpu(rank):
+        arguments = torch.ones(3, 2), None, None, None, None, 1e-5, 0.1, dist.group.WORLD, 2
+        torch.nn.modules._functions.SyncBatchNorm.apply(arguments[0][:0], *arguments[1:])
+
+    with pytest.raises(FailedPrecondition, match="SyncBatchNorm is not supported"):
+        launch.process(as_on_a_gpu, 0)
+
+
+def test_sync_batchnorm_is_allowed_where_it_has_nothing_to_synchronize(servers):
+    assert train_with_sync_batchnorm(Job(servers), 0) == 1
+    job = Job(servers, 2)
+    assert job.run(lambda rank: train_with_sync_batchnorm(job, rank, training=False)) == [1, 1]

@@ -1,0 +1,216 @@
+"""Exchanges the tensors of a collective call through the servers, as one or more gathers (S18 gathers-are-final).
+
+Each rank sends a description of its call with its tensors. A result is used only if all ranks made the same operation,
+and if the value that is stored for this rank came from the same lines of the script.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import sys
+import threading
+from types import FrameType
+from typing import Any
+
+import numpy as np
+import torch
+
+from paramserver.wire.optimizers import sgd
+from paramserver.wire.records import GATHER_BYTES_MAX, STATE_BYTES_MAX
+from paramserver.worker import plain_data
+from paramserver.worker.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    ParameterServerError,
+)
+from paramserver.worker.model import Model, steps_of
+from paramserver.worker.model_gather import gather_once
+from paramserver.worker.model_steps import Steps
+from paramserver.worker.pytorch.collectives import unsupported
+from paramserver.worker.pytorch.collectives.places import Ambiguous, Place, Places
+from paramserver.worker.pytorch.connection import Connection, once_free
+from paramserver.worker.pytorch.settings import RESTART_TIMEOUT_S
+
+BYTES_MAX = 1 << 20
+"""The size of one rank's tensors in one call."""
+PREFIX = "torch.distributed."
+_PIECE_BYTES = GATHER_BYTES_MAX - 4096
+_DESCRIPTION_MAX = 300
+_AMBIGUOUS = "ambiguous"
+"""The key of the record that makes the error of an ambiguous call outlast a restart."""
+_LOOP = "no call, because its training loop began"
+_SAME_CALLS = "make the same calls in the same order on every rank, also after a restart"
+_LIBRARIES = {
+    "torch.nn.parallel.distributed": "DistributedDataParallel",
+    "torch.distributed.fsdp": "FSDP",
+    "torch.nn.modules._functions": "SyncBatchNorm",
+}
+
+
+def check_size(operation: str, tensors: list[torch.Tensor]) -> None:
+    """Raises InvalidArgument."""
+    if (size := sum(one.numel() * one.element_size() for one in tensors)) > BYTES_MAX:
+        _call_site()  # a library that is not supported is the more useful error
+        raise InvalidArgument(
+            f'{operation} of {size} bytes exceeds the limit of {BYTES_MAX} bytes of the "paramserver" backend',
+            "reduce the value on each rank first, or use a file; DistributedOptimizer already synchronizes the weights",
+        )
+
+
+def _call_site() -> str:
+    """A digest of the current stack. Raises FailedPrecondition if it contains a library that needs another backend."""
+    lines = []
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        for prefix, library in _LIBRARIES.items():
+            if module.startswith(prefix):
+                raise unsupported(library)
+        lines.append((frame.f_code.co_name, frame.f_lineno))
+        frame = frame.f_back
+    return hashlib.blake2b(repr(lines).encode(), digest_size=8).hexdigest()
+
+
+class Exchange:
+    """The collective calls of one rank in one launch. It connects when it is first used, also after `close`."""
+
+    def __init__(self, launch: str, rank: int, ranks: int) -> None:
+        self.timeout = RESTART_TIMEOUT_S
+        self._launch, self._rank, self._ranks = launch, rank, ranks
+        self._places = Places()
+        self._lock = threading.RLock()
+        self._closing = contextlib.ExitStack()
+        self._connection: Connection | None = None
+        self._models: dict[str, Model] = {}
+
+    def close(self) -> None:
+        with self._lock:
+            self._connection, self._models = None, {}
+            self._closing.close()
+
+    def observe(self, event: str, steps: Steps, number: int) -> None:
+        """Follow an event of `model_steps.observers`."""
+        spec = steps.description.spec
+        if event == "push":
+            self._places.observe(event, steps, number)
+        elif spec.ranks == self._ranks:
+            if self._places.in_set_up:
+                # A restarted rank that makes an additional set-up call finds this value, and does not wait.
+                with contextlib.suppress(Ambiguous):
+                    self._gather(self._places.next(""), 0, self._entry("", _LOOP, b""), "the first step")
+            if event == "end" and steps.step == number and not spec.mode.asynchronous:
+                # This ends the wait of ranks in a call of the last step that a restarted rank has skipped.
+                gather_once(steps, None, number, "dist/end", self.timeout)
+            self._places.observe(event, steps, number)
+
+    def all_gather(self, operation: str, tensors: list[torch.Tensor]) -> list[list[torch.Tensor]]:
+        """The tensors of every rank, on the CPU. `operation` describes the call, and must be equal on all ranks.
+
+        Raises:
+            InvalidArgument: the tensors are too large or not dense.
+            FailedPrecondition: the ranks made different calls, or a restart could confuse this call with another.
+            DeadlineExceeded: a rank did not make the call. The error names it.
+        """
+        check_size(operation, tensors)
+        site, operation = _call_site(), operation[:_DESCRIPTION_MAX]
+        data = plain_data.dumps(tensors, f"the input of {operation}", 2 * BYTES_MAX)
+        with self._lock:
+            place = self._next(operation, site)
+            entries = self._gather(place, 0, self._entry(site, operation, data), operation)
+            self._check(place, site, operation, entries)
+            pieces = [[entry["data"] for entry in entries]]
+            for start in range(_PIECE_BYTES, max(entry["size"] for entry in entries), _PIECE_BYTES):
+                if len(pieces) == 1 and entries[self._rank]["digest"] != _digest(data):
+                    data = b""  # the pieces of two processes must not be mixed
+                pieces.append(self._gather(place, start, data[start : start + _PIECE_BYTES], operation))
+        found = [b"".join(own) for own in zip(*pieces, strict=True)]
+        for rank, entry in enumerate(entries):
+            if len(found[rank]) != entry["size"]:
+                raise FailedPrecondition(
+                    f"rank {rank} was restarted during {operation}, {place.description}, and then had another value",
+                    f"make the value reproducible, or keep it below {_PIECE_BYTES} bytes",
+                )
+        return [plain_data.loads(one) for one in found]
+
+    def _entry(self, site: str, operation: str, data: bytes) -> dict[str, Any]:
+        call = {"launch": self._launch, "site": site, "operation": operation}
+        return call | {"size": len(data), "digest": _digest(data), "data": data[:_PIECE_BYTES]}
+
+    def _next(self, operation: str, site: str) -> Place:
+        try:
+            return self._places.next(site)
+        except Ambiguous as error:
+            cause = f"a restarted rank could not tell {operation} from other calls: {error}"
+        steps = steps_of(self._model(None))
+        steps.result(steps.put_record(_AMBIGUOUS, plain_data.dumps(cause, _AMBIGUOUS, STATE_BYTES_MAX), self.timeout))
+        raise FailedPrecondition(cause)
+
+    def _check(self, place: Place, site: str, operation: str, entries: list[dict[str, Any]]) -> None:
+        own = entries[self._rank]
+        if own["operation"] != operation or (own["launch"] == self._launch and own["site"] != site):
+            raise FailedPrecondition(
+                f"rank {self._rank} makes {operation} as {place.description}, but before its restart it made "
+                f"{own['operation']}{' from another line' * (own['operation'] == operation)}",
+                _SAME_CALLS,
+            )
+        for rank, entry in enumerate(entries):
+            if entry["operation"] != operation:
+                raise FailedPrecondition(
+                    f"rank {self._rank} makes {operation} as {place.description}, but rank {rank} made "
+                    f"{entry['operation']}",
+                    _SAME_CALLS,
+                )
+
+    def _gather(self, place: Place, start: int, value: Any, operation: str) -> list[Any]:
+        steps = place.steps or steps_of(self._model(place.model))
+        try:
+            values = gather_once(steps, value, place.step, f"{place.key}/{start}", self.timeout)
+        except DeadlineExceeded as error:
+            raise DeadlineExceeded(f"{operation}, {place.description}: {error.cause}", _SAME_CALLS) from None
+        if absent := sorted(set(range(self._ranks)) - set(values.ranks)):
+            raise FailedPrecondition(
+                f"the ranks {absent} left the run or were restarted past {operation}, {place.description}",
+                "call optimizer.track() before the loop, so that a restarted rank repeats the end of its last step",
+            )
+        return list(values)
+
+    # --- the models that keep the calls outside the steps
+
+    def _model(self, name: str | None) -> Model:
+        """None is the launch's model."""
+        name = name or PREFIX + self._launch
+        if name not in self._models:
+            if self._connection is None:
+                self._connection = Connection(None, None, RESTART_TIMEOUT_S)
+                self._closing.callback(self._connection.close)
+            client, zeros = self._connection.client, {"unused": np.zeros(1, np.float32)}
+            options: dict[str, Any] = {"rank": self._rank, "ranks": self._ranks, "timeout": self.timeout}
+            model = once_free(
+                lambda: client.model(name, {"unused": (1,)}, optimizer=sgd(1.0), initial=zeros, **options)
+            )
+            self._closing.enter_context(model)
+            if name == PREFIX + self._launch:
+                self._check_not_ambiguous(steps_of(model))
+                if self._rank == 0:
+                    self._delete_earlier_launches(self._connection, name)
+            self._models[name] = model
+        return self._models[name]
+
+    def _check_not_ambiguous(self, steps: Steps) -> None:
+        _, index = steps.get_record(0, _AMBIGUOUS, 0, self.timeout)
+        if index and (record := steps.get_record(0, _AMBIGUOUS, index[0].rank, self.timeout)[0]) is not None:
+            raise FailedPrecondition(plain_data.loads(record.value))
+
+    def _delete_earlier_launches(self, connection: Connection, name: str) -> None:
+        """The launches of one command differ only after the last dot. The servers keep a model that is in use."""
+        command, dot, _ = self._launch.rpartition(".")
+        with contextlib.suppress(ParameterServerError):
+            for other in connection.client.models() if dot else ():
+                if other.name.startswith(f"{PREFIX}{command}.") and other.name != name and not other.ranks_held:
+                    connection.client.delete(other.name)
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=8).hexdigest()
