@@ -142,8 +142,8 @@ class ModelAdmin:
         """Save a checkpoint of one step while training continues.
 
         The file contains the weights, buffers, optimizer state, step, learning rate changes and the ranks' tracked
-        state. All of it is held in this process's memory until it is written, except the rows of tables. These pass
-        through temporary files beside `path`, which need as much space again. Each model allows one save at a time.
+        state. Models above 256 MiB and the rows of tables are not held in memory. They pass through temporary files
+        next to `path`, which need as much space again. Each model allows one save at a time.
 
         Args:
             name: The model's name.

@@ -45,6 +45,7 @@ from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.spec import Mode, NonFinite
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
@@ -173,7 +174,8 @@ def _write(client: Client, to: Unfinished, cut: Cut, timeout_s: float, report: R
 
 def _check_room(to: Unfinished, cut: Cut, wanted: Mapping[str, Sequence[PublishedVersion]]) -> None:
     there = {one.model for one in to.manifest.models}
-    needed = sum(_size(model) for model in cut.trained if model.model not in there)
+    sizes = [_size(model) for model in cut.trained if model.model not in there]
+    needed = sum(sizes) + max(filter(is_large, sizes), default=0)  # a large model passes through temporary files
     versions = {_weights(one): one.size for of_name in wanted.values() for one in of_name}
     needed += sum(versions[file] for file in versions.keys() - {one.stored.file for one in to.manifest.published})
     free = to.free_bytes()

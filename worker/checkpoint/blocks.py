@@ -8,6 +8,7 @@ Tables do keep all of their previous step, so they are read at the last complete
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
@@ -19,15 +20,18 @@ import numpy.typing as npt
 
 from paramserver.wire import clocks
 from paramserver.wire.block_runs import runs_of
-from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.wire.codecs import floats
+from paramserver.wire.layout import FLOAT, Layout
 from paramserver.wire.records import Record
 from paramserver.wire.tables.pages import Page
 from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.checkpoint.contents import Unfinished, initial_scalars
+from paramserver.worker.checkpoint.file_flat import AnyFlat, FlatSpool, is_large
 from paramserver.worker.checkpoint.tables import SavedTable, spooled
 from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.consistency import LINEARIZABLE
-from paramserver.worker.pull.puller import Puller, Want
+from paramserver.worker.pull.destination import HeldBlocks
+from paramserver.worker.pull.puller import PulledBlock, Puller, Want
 from paramserver.worker.tables.pages import PageReader
 
 Pages: TypeAlias = Callable[..., AsyncIterator[Page]]
@@ -35,14 +39,17 @@ Pages: TypeAlias = Callable[..., AsyncIterator[Page]]
 ReadTable: TypeAlias = Callable[[TableSpec, Pages, Callable[[int], None]], Awaitable[Any]]
 """The last argument is to be called with the size of each page."""
 
+BATCH_BYTES = 32 << 20
+"""A large model is pulled and written to its temporary files in batches of this size."""
+
 
 @dataclass(frozen=True, slots=True)
 class Blocks:
     """The arrays of a `Checkpoint`, and the tracked state that belongs to them."""
 
     step: int
-    weights: Flat
-    slots: tuple[Flat, ...]
+    weights: AnyFlat
+    slots: tuple[AnyFlat, ...]
     scalars: npt.NDArray[np.float64]
     records: tuple[Record, ...]
     unfinished: Unfinished | None
@@ -66,7 +73,7 @@ class BlockReader:
         read_table: ReadTable | None = None,
     ) -> None:
         """`pin`: its number, by which an asynchronous model is read in place of a version (Y4 one-moment).
-        `directory`: for the temporary files that receive the rows of tables."""
+        `directory`: for the temporary files that receive the rows of tables, and the arrays of a large model."""
         self._pages = pages
         self._directory = directory
         self._read_table: ReadTable = read_table or self._spool
@@ -77,6 +84,7 @@ class BlockReader:
         self._weights_only = weights_only
         self._slots = 0 if weights_only else len(layout.spec.optimizer.slots)
         self.total_bytes = FLOAT.itemsize * (layout.elements + self._slots * layout.trained_elements)
+        self._in_files = read_table is None and is_large(self.total_bytes)
 
     async def versions(self) -> list[int]:
         """Return the current version of each block, then of each part of the tables. No weights are transferred."""
@@ -90,18 +98,18 @@ class BlockReader:
         pages = partial(self._pages.pages, version=step, state=not self._weights_only, pin=self._pin)
         tables = [await self._read_table(one, partial(pages, at), arrived) for at, one in enumerate(layout.spec.tables)]
         updated = [block for block in updated if block < layout.blocks]
-        weights, *slots = (np.zeros(layout.elements, FLOAT) for _ in range(1 + self._slots))
+        weights, *slots = (self._new_flat() for _ in range(1 + self._slots))
         scalars, tracked = initial_scalars(layout), not layout.blocks
         ticks: dict[int, clocks.Clocks] = {}
 
-        async def pinned(version: int, blocks: Collection[int], into: Flat) -> None:
+        async def pinned(version: int, blocks: Collection[int], into: AnyFlat) -> None:
             nonlocal tracked
             for part, array in enumerate((into, *slots)):
                 want = Want(version=version, part=part, pinned=True, numbers=min(1, scalars.shape[1]))
                 if self._pin:
                     want = replace(want, version=None, pin=self._pin)
                 wanted = [block for block in blocks if not part or block < layout.trained_blocks]
-                for block, one in (await puller.pull(want, array, wanted)).items():
+                for block, one in (await self._pull(puller, want, array, wanted)).items():
                     scalars[block, : len(one.scalars)] = one.scalars
                     tracked |= one.records
                     ticks[block] = clocks.in_scalars(layout.spec, one.scalars)
@@ -109,9 +117,9 @@ class BlockReader:
         await pinned(step, set(range(layout.blocks)).difference(updated), weights)
         unfinished = None
         if updated:
-            await puller.pull(Want(version=step), weights, updated)
+            await self._pull(puller, Want(version=step), weights, updated)
         if updated and not self._weights_only:
-            unfinished = Unfinished(runs_of(updated), np.zeros(layout.elements, FLOAT))
+            unfinished = Unfinished(runs_of(updated), self._new_flat())
             await pinned(step + 1, updated, unfinished.weights)
         parts = await puller.part_states(Want(pinned=True, pin=self._pin)) if self._pin else {}
         part_clocks = tuple(clocks.in_scalars(layout.spec, parts[block].scalars) for block in sorted(parts))
@@ -120,6 +128,21 @@ class BlockReader:
         if self._pin:
             step = min(map(sum, (*ticks.values(), *part_clocks)))
         return Blocks(step, weights, tuple(slots), scalars, records, unfinished, tuple(tables), part_clocks)
+
+    def _new_flat(self) -> AnyFlat:
+        elements = self._layout.elements
+        return FlatSpool(self._directory, elements) if self._in_files else np.zeros(elements, FLOAT)
+
+    async def _pull(self, puller: Puller, want: Want, into: AnyFlat, blocks: list[int]) -> dict[int, PulledBlock]:
+        if not isinstance(into, FlatSpool):
+            return await puller.pull(want, into, blocks)
+        layout, got, blocks = self._layout, dict[int, PulledBlock](), sorted(blocks)
+        count = max(1, BATCH_BYTES // layout.spec.block_bytes)
+        for start in range(0, len(blocks), count):
+            got |= await puller.pull(want, held := HeldBlocks(), blocks[start : start + count])
+            pieces = [(layout.block_slice(block).start, floats(values)) for block, values in held.blocks.items()]
+            await asyncio.to_thread(into.write, pieces)
+        return got
 
     async def _spool(self, spec: TableSpec, pages: Pages, arrived: Callable[[int], None]) -> SavedTable:
         def written(size: int) -> None:

@@ -26,7 +26,7 @@ import numpy.typing as npt
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of
 from paramserver.wire.checksum import digest
 from paramserver.wire.clocks import Clocks
-from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.wire.layout import FLOAT, Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
 from paramserver.wire.optimizers.groups import first_scalars
@@ -34,6 +34,8 @@ from paramserver.wire.records import Record
 from paramserver.wire.runs import names_of
 from paramserver.wire.spec import Codec, Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
 from paramserver.wire.tables.spec import TableSpec
+from paramserver.worker.checkpoint.file_arrays import AnyArray, FileArray
+from paramserver.worker.checkpoint.file_flat import AnyFlat, array_of, flat_of, tensors_of
 from paramserver.worker.checkpoint.tables import SavedTable, verified
 from paramserver.worker.errors import CheckpointError
 
@@ -45,7 +47,7 @@ TEXT_BYTES_MAX = 32 << 20
 """Of the JSON text: 65,536 tensors with names of 200 characters fit."""
 
 Arrays: TypeAlias = dict[str, Any]
-"""NumPy arrays, and a `FileArray` for each array of a table."""
+"""NumPy arrays, and a `FileArray` for each array of a table or of a large checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ class Unfinished:
     `blocks`, and the checkpoint's optimizer state of these blocks belongs to that version."""
 
     blocks: Runs
-    weights: Flat
+    weights: AnyFlat
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,8 +70,8 @@ class Checkpoint:
 
     spec: ModelSpec
     step: int
-    weights: Flat
-    slots: tuple[Flat, ...] = ()
+    weights: AnyFlat
+    slots: tuple[AnyFlat, ...] = ()
     scalars: npt.NDArray[np.float64]
     rates: tuple[tuple[int, float], ...] = ()
     origin: str = ""
@@ -81,7 +83,7 @@ class Checkpoint:
 
     @property
     def nbytes(self) -> int:
-        return self.weights.nbytes * (1 + len(self.slots)) + self.scalars.nbytes
+        return int(self.weights.nbytes) * (1 + len(self.slots)) + self.scalars.nbytes
 
 
 def initial_scalars(layout: Layout) -> npt.NDArray[np.float64]:
@@ -95,16 +97,16 @@ def initial_scalars(layout: Layout) -> npt.NDArray[np.float64]:
 
 def weights_of(checkpoint: Checkpoint) -> Arrays:
     """The weights and buffers alone, with tied tensors under all their names."""
-    views = Layout(checkpoint.spec).unflatten(checkpoint.weights)
+    views = tensors_of(Layout(checkpoint.spec), checkpoint.weights)
     return {name: views[one.name] for one in checkpoint.spec.tensors for name in names_of(one)}
 
 
 def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     """What a file holds: arrays by name (views), and the text."""
     layout = Layout(checkpoint.spec)
-    arrays: Arrays = dict(layout.unflatten(checkpoint.weights))
+    arrays: Arrays = dict(tensors_of(layout, checkpoint.weights))
     for name, slot in zip(checkpoint.spec.optimizer.slots, checkpoint.slots, strict=True):
-        views = layout.unflatten(slot)
+        views = tensors_of(layout, slot)
         arrays |= {f"{OPTIMIZER}{name}/{t.name}": views[t.name] for t in checkpoint.spec.tensors if not t.buffer}
     arrays |= {f"{STATE}{at}": np.frombuffer(one.value, np.uint8) for at, one in enumerate(checkpoint.records)}
     if checkpoint.scalars.size:
@@ -112,10 +114,12 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     version = 2 if checkpoint.spec.param_groups or checkpoint.records else 1
     if (unfinished := checkpoint.unfinished) is not None:
         version = 3
-        arrays |= {name: unfinished.weights[place] for name, place in _places(layout, unfinished.blocks).items()}
+        for name, place in _places(layout, unfinished.blocks).items():
+            arrays[name] = array_of(unfinished.weights, place, (place.stop - place.start,))
     if checkpoint.spec.mode.asynchronous:
         version = 5
-    arrays = {name: np.ascontiguousarray(values).reshape(values.shape) for name, values in arrays.items()}
+    in_memory = {name: values for name, values in arrays.items() if not isinstance(values, FileArray)}
+    arrays |= {name: np.ascontiguousarray(values).reshape(values.shape) for name, values in in_memory.items()}
     digests = {name: _digest(values) for name, values in arrays.items()}
     text = {
         "kind": KIND,
@@ -217,13 +221,14 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
     _check_arrays(arrays, expected, digests)
     unfinished = None
     if updated:
-        unfinished = Unfinished(updated, np.zeros(layout.elements, FLOAT))
-        for name, place in places.items():
-            unfinished.weights[place] = arrays[name]
-    parts = [layout.flatten({t.name: arrays[t.name] for t in spec.tensors})]
-    buffers = {t.name: np.broadcast_to(np.float32(0), t.shape) for t in spec.tensors if t.buffer}
+        pieces = [(place.start, arrays[name]) for name, place in places.items()]
+        unfinished = Unfinished(updated, flat_of(layout.elements, pieces))
+    starts = {tensor.name: layout.tensor_slice(at).start for at, tensor in enumerate(spec.tensors)}
+    parts = [flat_of(layout.elements, [(start, arrays[name]) for name, start in starts.items()])]
+    buffers = [tensor.name for tensor in spec.tensors if tensor.buffer]
     for name in names:
-        parts.append(layout.flatten({t.name: arrays[f"{OPTIMIZER}{name}/{t.name}"] for t in trained} | buffers))
+        pieces = [(starts[t.name], arrays[f"{OPTIMIZER}{name}/{t.name}"]) for t in trained]
+        parts.append(flat_of(layout.elements, pieces))
     if powers.size:
         powers = np.array(arrays[SCALARS], np.float64)
     if finite:
@@ -266,17 +271,22 @@ def _check_arrays(
             )
 
 
-def _check_finite(arrays: Mapping[str, npt.NDArray[Any]], names: Mapping[str, object]) -> None:
+def _check_finite(arrays: Mapping[str, AnyArray], names: Mapping[str, object]) -> None:
     for name in names:
-        if not np.isfinite(arrays[name]).all():
-            place = int(np.argmin(np.isfinite(arrays[name]).reshape(-1)))
-            raise CheckpointError(
-                f"array {name!r} element {place} is {arrays[name].reshape(-1)[place]}, which the model does not allow",
-                "only a model with non_finite=ALLOW accepts such values",
-            )
+        array, start = arrays[name], 0
+        for rows in array.slices() if isinstance(array, FileArray) else [array]:
+            if not (finite := np.isfinite(values := rows.reshape(-1))).all():
+                place = int(np.argmin(finite))
+                raise CheckpointError(
+                    f"array {name!r} element {start + place} is {values[place]}, which the model does not allow",
+                    "only a model with non_finite=ALLOW accepts such values",
+                )
+            start += values.size
 
 
-def _digest(values: npt.NDArray[Any]) -> str:
+def _digest(values: AnyArray) -> str:
+    if isinstance(values, FileArray):
+        return values.digest()
     return digest([np.ascontiguousarray(values).reshape(-1).data.cast("B")]).hex()
 
 

@@ -189,16 +189,14 @@ def write_npy(file: IO[bytes], array: FileArray) -> None:
     _write_values(file, array)
 
 
-def npz_member(archive: zipfile.ZipFile, name: str) -> FileArray:
-    """An uncompressed member. Raises ValueError and what `zipfile` raises."""
+def npz_member(archive: zipfile.ZipFile, name: str, file: OpenFile) -> FileArray:
+    """An uncompressed member of the archive in `file`. Raises ValueError and what `zipfile` raises."""
     info = archive.getinfo(name)
     with archive.open(info) as member:
         if np.lib.format.read_magic(member) != (1, 0):
             raise ValueError(f"{name} has an unknown header")
         shape, fortran_order, dtype = np.lib.format.read_array_header_1_0(member)
         header_bytes = member.tell()
-    assert archive.fp is not None
-    file = OpenFile(archive.fp)
     lengths = _ZIP_HEAD.unpack(os.pread(file.number, _ZIP_HEAD.size, info.header_offset))
     array = FileArray(file, info.header_offset + _ZIP_HEAD.size + sum(lengths) + header_bytes, shape, dtype)
     if fortran_order or header_bytes + array.nbytes != info.file_size:

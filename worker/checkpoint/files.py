@@ -17,20 +17,23 @@ import zlib
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, cast
 
 import numpy as np
 
 from paramserver.wire.file_names import sibling
+from paramserver.wire.layout import FLOAT
 from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, weights_of
 from paramserver.worker.checkpoint.file_arrays import (
     FileArray,
+    OpenFile,
     PacedFile,
     npz_member,
     open_safetensors,
     write_npy,
     write_safetensors,
 )
+from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.runs import packed_all, unpacked_all
 from paramserver.worker.checkpoint.tables import DIGESTS, TABLES
 from paramserver.worker.errors import CheckpointError, InvalidArgument
@@ -88,8 +91,9 @@ def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int
     arrays, text = (weights, None) if weights_only else packed_all(fragments)
     try:
         with replacing(path) as temporary:
-            if _kind(path) == SAFETENSORS and digests:
-                metadata = {"format": "pt", DIGESTS: json.dumps(digests)} if text is None else {TEXT: text}
+            if _kind(path) == SAFETENSORS and (digests or any(isinstance(one, FileArray) for one in arrays.values())):
+                exported = {"format": "pt", **({DIGESTS: json.dumps(digests)} if digests else {})}
+                metadata = exported if text is None else {TEXT: text}
                 with PacedFile(temporary) as file:
                     write_safetensors(file, arrays, metadata)
             elif _kind(path) == SAFETENSORS:
@@ -121,6 +125,11 @@ def read_all(path: Path) -> list[Checkpoint]:
         raise CheckpointError(f"{str(path)!r}: {error.cause}", error.hint) from None
     except OSError as error:
         raise CheckpointError(f"{str(path)!r} could not be read: {error.strerror or error}") from None
+
+
+def _stays_in_file(array: FileArray | None) -> bool:
+    """Whether an array of a large checkpoint holds weights or optimizer state."""
+    return array is not None and array.dtype == FLOAT and bool(array.shape)
 
 
 @contextlib.contextmanager
@@ -182,7 +191,9 @@ def _read_safetensors(path: Path) -> tuple[Arrays, str]:
             if text is None:
                 raise CheckpointError("not a paramserver checkpoint", _NO_CHECKPOINT)
             names = set(file.keys())
-            arrays: Arrays = {name: file.get_tensor(name) for name in names if not name.startswith(TABLES)}
+            large = open_safetensors(path)[0] if is_large(path.stat().st_size) else {}
+            read = (name for name in names if not name.startswith(TABLES) and not _stays_in_file(large.get(name)))
+            arrays: Arrays = {name: file.get_tensor(name) for name in read}
             return (arrays if len(arrays) == len(names) else open_safetensors(path)[0] | arrays), text
     except library.SafetensorError as error:
         raise CheckpointError(f"invalid safetensors file: {str(error)[:200]}", "the file is corrupt") from None
@@ -220,9 +231,11 @@ def _read_npz(path: Path) -> tuple[Arrays, str]:
             if raw.dtype != np.uint8 or raw.nbytes > TEXT_BYTES_MAX:
                 raise CheckpointError("the metadata is not text")
             arrays: Arrays = {}
+            large, file = is_large(path.stat().st_size), OpenFile(cast(BinaryIO, archive.fp))
             for name in names:
-                if name.startswith(TABLES):
-                    arrays[name] = npz_member(archive, f"{name}.npy")
+                stored = npz_member(archive, f"{name}.npy", file) if large or name.startswith(TABLES) else None
+                if name.startswith(TABLES) or _stays_in_file(stored):
+                    arrays[name] = stored
                 elif name != _TEXT_MEMBER:
                     with archive.open(f"{name}.npy") as member:
                         arrays[name] = _array(member)

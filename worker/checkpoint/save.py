@@ -87,7 +87,7 @@ class Saver:
         self.weights_only = False
         """Whether to leave out the state of the optimizer and of the ranks."""
         self.directory = Path()
-        """Where the rows of tables are kept until the checkpoint is written."""
+        """Where the rows of tables and the arrays of a large model are kept until the checkpoint is written."""
         self.read_table: ReadTable | None = None
         """Reads a table instead, for a caller that does not write a checkpoint."""
         self.step: int | None = None

@@ -1,0 +1,104 @@
+"""The flat arrays of a large checkpoint, which stay in files so that no process holds the complete model."""
+
+from __future__ import annotations
+
+import math
+import os
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.wire.scratch_file import ScratchFile
+from paramserver.worker.checkpoint.file_arrays import AnyArray, FileArray
+from paramserver.worker.errors import CheckpointError
+
+IN_MEMORY_BYTES_MAX = 256 << 20
+"""A checkpoint up to this size is saved and loaded in memory, which is faster and needs no temporary file."""
+
+
+def is_large(size_bytes: int) -> bool:
+    return size_bytes > IN_MEMORY_BYTES_MAX
+
+
+class FileFlat:
+    """A flat float32 array that is read in slices. Elements that no piece covers are zero."""
+
+    def __init__(self, elements: int, pieces: Iterable[tuple[int, AnyArray]]) -> None:
+        """`pieces`: arrays of any shape, each with the position of its first element."""
+        self.nbytes = elements * FLOAT.itemsize
+        self._pieces = sorted(((start, _reshaped(array)) for start, array in pieces), key=lambda piece: piece[0])
+        self._starts = [start for start, _ in self._pieces]
+
+    def __getitem__(self, place: slice) -> Flat:
+        """Raises CheckpointError."""
+        values = np.zeros(place.stop - place.start, FLOAT)
+        first = max(0, bisect_right(self._starts, place.start) - 1)
+        for start, array in self._pieces[first : bisect_right(self._starts, place.stop)]:
+            low, high = max(place.start - start, 0), min(place.stop - start, len(array))
+            if low < high:
+                found = array.read(low, high) if isinstance(array, FileArray) else array[low:high]
+                values[start + low - place.start : start + high - place.start] = found
+        return values
+
+    def array(self, place: slice, shape: tuple[int, ...]) -> AnyArray:
+        """These elements in that shape. They are not read if they are part of one piece."""
+        start, piece = self._pieces[bisect_right(self._starts, place.start) - 1]
+        if shape and isinstance(piece, FileArray) and start <= place.start and place.stop <= start + len(piece):
+            return replace(piece, offset=piece.offset + (place.start - start) * FLOAT.itemsize, shape=shape)
+        return self[place].reshape(shape)
+
+
+AnyFlat: TypeAlias = Any
+"""`Flat` or `FileFlat`. Both return a `Flat` for a slice."""
+
+
+class FlatSpool(FileFlat):
+    """Receives its values in any order, in an unnamed file in `directory`. Raises CheckpointError."""
+
+    def __init__(self, directory: Path, elements: int) -> None:
+        self._directory = directory
+        try:
+            self._file = ScratchFile(directory)
+            os.ftruncate(self._file.number, elements * FLOAT.itemsize)
+        except OSError as error:
+            raise self._failed(error) from None
+        super().__init__(elements, [(0, FileArray(self._file, 0, (elements,), FLOAT))])
+
+    def write(self, pieces: Iterable[tuple[int, Flat]]) -> None:
+        try:
+            for start, values in pieces:
+                os.lseek(self._file.number, start * FLOAT.itemsize, os.SEEK_SET)
+                self._file.append(values.data.cast("B"))
+        except OSError as error:
+            raise self._failed(error) from None
+
+    def _failed(self, error: OSError) -> CheckpointError:
+        cause = f"a temporary file in {str(self._directory)!r} could not be written: {error.strerror or error}"
+        return CheckpointError(cause, "nothing was changed; a large save needs twice the space of its file")
+
+
+def _reshaped(array: AnyArray) -> AnyArray:
+    return replace(array, shape=(math.prod(array.shape),)) if isinstance(array, FileArray) else array.reshape(-1)
+
+
+def array_of(flat: AnyFlat, place: slice, shape: tuple[int, ...]) -> AnyArray:
+    found: AnyArray = flat.array(place, shape) if isinstance(flat, FileFlat) else flat[place].reshape(shape)
+    return found
+
+
+def tensors_of(layout: Layout, flat: AnyFlat) -> Mapping[str, AnyArray]:
+    """As `Layout.unflatten`."""
+    if not isinstance(flat, FileFlat):
+        return layout.unflatten(flat)
+    return {one.name: flat.array(layout.tensor_slice(at), one.shape) for at, one in enumerate(layout.spec.tensors)}
+
+
+def flat_of(elements: int, pieces: Sequence[tuple[int, AnyArray]]) -> AnyFlat:
+    """The array with these pieces. It is in memory if all of them are."""
+    flat = FileFlat(elements, pieces)
+    return flat if any(isinstance(array, FileArray) for _, array in pieces) else flat[0:elements]
