@@ -1,7 +1,7 @@
 """The processes that act together as one worker (E10 one-group-one-worker).
 
-Only the first process talks to the servers. Everything that depends on the servers or on time is decided there and
-sent to the others, so all processes take the same path through the code and make the same collective calls.
+Everything that depends on the servers or on time is decided in the first process or collected from all of them. So all
+processes take the same path through the code and make the same collective calls.
 
 A collective call has a timeout of its own, after which NCCL ends the process. A process that the others wait for
 therefore reports regularly that it is still working, so that no single call lasts long.

@@ -230,6 +230,9 @@ def _install_collectives():
         reduction = options(dist.ReduceScatterOptions, reduceOp=operation)
         return output, run(group, own, "_reduce_scatter_base", _host(output), _host(own), reduction)
 
+    def alltoall_base_(output, own, group, received, sent, *_):
+        return run(group, own, "alltoall_base", _host(output), _host(own), received, sent, dist.AllToAllOptions())
+
     def barrier(tensor, group, *_):
         return dist.ProcessGroup.unbox(group)._get_backend(tensor.device).barrier().boxed()
 
@@ -237,7 +240,7 @@ def _install_collectives():
     library = torch.library.Library("c10d", "IMPL")
     kernels = broadcast_, allreduce_, allgather_, _allgather_base_, allgather_into_tensor_coalesced_
     with warnings.catch_warnings(action="ignore"):  # about replacing a kernel
-        for kernel in (*kernels, _reduce_scatter_base_, barrier):
+        for kernel in (*kernels, _reduce_scatter_base_, alltoall_base_, barrier):
             library.impl(kernel.__name__, kernel, "CUDA")
     return library
 

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.wire.frames import NEXT_WEIGHTS_PART
 from paramserver.wire.layout import Flat, Layout
+from paramserver.wire.records import Record
 from paramserver.wire.tables.pages import Page
 from paramserver.worker.checkpoint.contents import Checkpoint, Unfinished
 from paramserver.worker.checkpoint.tables import SavedTable
@@ -28,7 +29,7 @@ from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
-from paramserver.worker.push.initial_values import Sender
+from paramserver.worker.push.initial_values import Sender, SentByCaller
 from paramserver.worker.tables.loading import RowLoader
 from paramserver.worker.transport.network import Network
 
@@ -84,8 +85,22 @@ class Loader:
         FailedPrecondition (another load is under way; the lease ended)."""
         spec = replace(checkpoint.spec, name=name)
         grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates)
+        filling = self._send_and_open(grant, checkpoint, Layout(spec), progress, open_ or self._catalogue.open)
+        return await self._under_lease(grant, filling)
+
+    async def start_over(self, model: Description, values: SentByCaller, record: Record) -> Description:
+        """As `run`, for a generation at step 0 whose weights and optimizer state the caller sends."""
+        grant = await self._catalogue.load(model.spec, 0, tuple(sorted(dict(model.rates).items())))
+
+        async def fill() -> Description:
+            await values.send(grant.model, grant.epoch)
+            await RankValues(self._network, self._cluster, self._routes, self._catalogue, grant.model).put(None, record)
+            return await self._catalogue.open(grant.model, grant.epoch)
+
+        return await self._under_lease(grant, fill())
+
+    async def _under_lease(self, grant: LoadGrant, filling: Coroutine[Any, Any, Description]) -> Description:
         async with self._given_up_unless_done(grant):
-            filling = self._send_and_open(grant, checkpoint, Layout(spec), progress, open_ or self._catalogue.open)
             sending = asyncio.create_task(filling)
             renewing = asyncio.create_task(self._renew(grant))
             both: list[asyncio.Task[Description]] = [sending, renewing]

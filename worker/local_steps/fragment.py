@@ -1,7 +1,6 @@
 """One fragment of a run: the tensors that are exchanged together, as one model on the servers.
 
-Every process of a group has a `Fragment` and calls its methods in the same order. Only the first process has the model
-and the host copies.
+`shared_fragment.py` extends it for a process group.
 """
 
 from __future__ import annotations
@@ -11,13 +10,12 @@ from typing import Any, Literal
 
 import numpy as np
 
-from paramserver.wire.spec import NonFinite
+from paramserver.wire.spec import ModelSpec, NonFinite
 from paramserver.worker import errors
 from paramserver.worker.futures import Future
-from paramserver.worker.group import Group
-from paramserver.worker.local_steps.replica import Replica
+from paramserver.worker.local_steps.replica import Values
 from paramserver.worker.model import Model, components
-from paramserver.worker.tensors import Array, Contributed, Tensors
+from paramserver.worker.tensors import Array, Contributed
 
 EXCHANGE_S_MAX = 86_400.0
 """The longest that an exchange may take. After that the local step raises DeadlineExceeded."""
@@ -30,14 +28,13 @@ this share of the distance between the local and the new weights."""
 class Fragment:
     def __init__(
         self,
-        group: Group,
-        replica: Replica,
+        replica: Values,
         model: Model | None,
         parameters: Mapping[str, str],
         buffers: Mapping[str, str],
     ) -> None:
         """`parameters` and `buffers` map the names on the servers to the replica's."""
-        self._group, self._replica, self._model = group, replica, model
+        self._replica, self._model = replica, model
         self.parameters, self.buffers = parameters, buffers
         self.round = 0
         """The round of the weights that the local steps started from."""
@@ -52,46 +49,39 @@ class Fragment:
         self._base: Mapping[str, Array] = {}
         self._sent: dict[str, Array] = {}
         self._future: Future[Contributed] | None = None
-        self._received: Tensors | None = None
+        self._received: Mapping[str, Array] = {}
         self._rejected: errors.NonFinite | None = None
-        self._contribution: Callable[[Model], Future[Contributed]] = _sit_out
-        self._copies: list[Model] = []
-        """Further members that repeat the contribution in flight."""
 
     @property
     def model(self) -> Model:
         assert self._model is not None, "only the first process of a group has the model"
         return self._model
 
+    @property
+    def _spec(self) -> ModelSpec:
+        return self.model.spec
+
     # --- receiving
 
     def fetch(self, timeout: float | None) -> None:
         """Join if necessary, and receive the newest weights for `apply`."""
-
-        def pull() -> int:
-            model = self.model
-            joins = model.rank is None
-            self._received = model.join(timeout=timeout) if joins else components(model).rounds.pull_newest(timeout)
-            return self._received.version
-
-        self.round = self._group.decide(pull)
+        model = self.model
+        weights = model.join(timeout=timeout) if model.rank is None else components(model).rounds.pull_newest(timeout)
+        self.round, self._received = weights.version, weights
 
     def apply(self, keep: Keep = 0.0) -> None:
         """Set the replica to the weights that were received. Local steps start from them afterwards."""
-        received, self._received = self._received, None
+        received, self._received = self._received, {}
         for stored, name in self.parameters.items():
-            local = self._replica.read(name) if keep else None
-            values = None
-            if received is not None:
-                values = received[stored]
-                # The next contribution is relative to the rounded values, or it would contain the rounding error.
-                self._replica.round_to_dtype(name, values)
-                if local is not None:
-                    values = values - self._kept(stored, values, local, keep)
+            values = received[stored]
+            # The next contribution is relative to the rounded values, or it would contain the rounding error.
+            self._replica.round_to_dtype(name, values)
+            if keep:
+                values = values - self._kept(stored, values, self._replica.read(name), keep)
             self._replica.write(name, values)
         for stored, name in self.buffers.items():
-            self._replica.write(name, None if received is None else received[stored])
-        self._base, self._sent = received or {}, {}
+            self._replica.write(name, received[stored])
+        self._base, self._sent = received, {}
 
     def _kept(self, stored: str, new: Array, local: Array, keep: Keep) -> Array:
         if keep == "all":
@@ -106,46 +96,38 @@ class Fragment:
         """Begin to contribute what the local steps have changed. Raises NormTooLarge."""
         moved: dict[str, Array] = {}
         for stored, name in self.parameters.items():
-            if (local := self._replica.read(name)) is not None:
-                with np.errstate(all="ignore"):
-                    moved[stored] = np.subtract(self._base[stored], local, out=local)
+            local = self._replica.read(name)
+            with np.errstate(all="ignore"):
+                moved[stored] = np.subtract(self._base[stored], local, out=self._room_for(stored, local))
         buffers = {stored: self._replica.read(name) for stored, name in self.buffers.items()}
-        self._group.decide(lambda: self._contribute(moved, buffers, self.steps if weight is None else weight))
-        self.sent_steps, self.age, self.overdue = self.steps, 0, False
-
-    def _contribute(self, moved: dict[str, Array], buffers: Mapping[str, Any], weight: int) -> None:
-        model, self._sent, self._rejected = self.model, moved, None
         for stored, values in buffers.items():
             if values.dtype.kind == "f":  # a mask keeps its infinities, but a statistic must not overflow
                 values[np.isinf(values) & np.isfinite(self._base[stored])] = np.nan
             elif stored.endswith("num_batches_tracked"):
                 np.minimum(values, 1 << 24, out=values)
-        self._contribution = lambda one: one.contribute(moved, weight=weight, timeout=EXCHANGE_S_MAX, buffers=buffers)
+        self._sent, self._rejected = moved, None
+        self._contribute(moved, buffers, self.steps if weight is None else weight)
+        self.sent_steps, self.age, self.overdue = self.steps, 0, False
+
+    def _room_for(self, stored: str, local: Array) -> Array:
+        """The array that receives a tensor's pseudo-gradient."""
+        return local
+
+    def _contribute(self, moved: dict[str, Array], buffers: Mapping[str, Any], weight: int) -> None:
         try:
-            self._future = self._contribution(model)
+            self._future = self.model.contribute(moved, weight=weight, timeout=EXCHANGE_S_MAX, buffers=buffers)
         except errors.NonFinite as error:
-            self._contribution, self._rejected = _sit_out, error
-            self._future = _sit_out(model)
+            self._rejected = error
+            self._future = components(self.model).rounds.sit_out(EXCHANGE_S_MAX)
 
     def count_processes(self, open_again: Callable[[str], Model]) -> bool:
-        """If the round lacks members, repeat the contribution once for each further process of the group, as each of
-        them did in release 0.1.0. Returns whether that was necessary."""
-
-        def add() -> bool:
-            if self._copies or not components(self.model).rounds.lacks_members():
-                return False
-            for _ in range(self._group.size - 1):
-                self._copies.append(copy := open_again(self.model.name))
-                if copy.join().version == self.round:
-                    self._contribution(copy)
-            return True
-
-        return self._group.decide(add)
+        """Returns whether further processes were counted as members. A single process has none."""
+        return False
 
     def outcome(self, seconds: float) -> dict[str, Any]:
         """Wait at most so long for the exchange in flight. If it is done, the result has `counted` and `excluded`, and
         the weights are ready for `apply`. Otherwise it has `why`."""
-        found = self._group.decide(lambda: self._await(seconds))
+        found = self._await(seconds)
         if "why" not in found:
             self.round, self.steps, self.sent_steps = found["round"], self.steps - self.sent_steps, 0
         return found
@@ -165,36 +147,23 @@ class Fragment:
             if self._rejected is None:
                 raise
             # An older server cannot list an excluded member.
-            self._received = components(self.model).rounds.pull_newest(None)
-            return {"round": self._received.version, "counted": False, "excluded": True}
-        self._received, self._contribution = done.weights, _sit_out
-        self.close_copies()
+            self._received = weights = components(self.model).rounds.pull_newest(None)
+            return {"round": weights.version, "counted": False, "excluded": True}
+        self._received = done.weights
         return {"round": done.round, "counted": done.counted, "excluded": done.excluded}
 
     def raise_if_rejected(self) -> None:
         """After an exclusion: raises NonFinite unless the model's policy is to skip such contributions."""
-
-        def check() -> None:
-            if self.model.spec.non_finite is not NonFinite.SKIP and (error := self._rejected) is not None:
-                raise errors.NonFinite(
-                    f"this worker was excluded from round {error.step} of {self.model.name!r}, because "
-                    f"{error.tensor!r} is not finite after its local steps",
-                    "call diloco.reset() to continue from the run's weights; non_finite=NonFinite.SKIP does that "
-                    "automatically",
-                    tensor=error.tensor,
-                    step=error.step,
-                )
-
-        self._group.decide(check)
+        if self._spec.non_finite is not NonFinite.SKIP and (error := self._rejected) is not None:
+            raise errors.NonFinite(
+                f"this worker was excluded from round {error.step} of {self._spec.name!r}, because "
+                f"{error.tensor!r} is not finite after its local steps",
+                "call diloco.reset() to continue from the run's weights; non_finite=NonFinite.SKIP does that "
+                "automatically",
+                tensor=error.tensor,
+                step=error.step,
+            )
 
     def is_deserted(self) -> bool:
         """Whether too few members are left for the round of the exchange in flight to begin."""
-        return self._group.decide(lambda: components(self.model).rounds.lacks_members())
-
-    def close_copies(self) -> None:
-        while self._copies:
-            self._copies.pop().close()
-
-
-def _sit_out(model: Model) -> Future[Contributed]:
-    return components(model).rounds.sit_out(EXCHANGE_S_MAX)
+        return components(self.model).rounds.lacks_members()

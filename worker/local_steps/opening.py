@@ -125,5 +125,6 @@ def open_model(
                 raise
             log.warning("%s cannot store buffers, tied names or the digest of frozen parameters: %s", name, error.cause)
         tensors = [TensorSpec(tensor.name, tensor.shape) for tensor in tensors if not tensor.buffer]
-        initial = {tensor.name: initial[tensor.name] for tensor in tensors}
+        if isinstance(initial, Mapping):
+            initial = {tensor.name: initial[tensor.name] for tensor in tensors}
     return client.model(name, tensors, optimizer=outer, initial=initial, **options)

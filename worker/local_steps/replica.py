@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 import numpy.typing as npt
 
+from paramserver.worker.shares.share import Share
 from paramserver.worker.tensors import Array
 
 
@@ -27,20 +28,26 @@ class Entry:
     aliases: tuple[str, ...] = ()
 
 
-class Replica(Protocol):
-    """In a process group, all processes call `read`, `write` and `fingerprint` in the same order."""
+class Values(Protocol):
+    def read(self, name: str) -> npt.NDArray[Any]:
+        """A copy of a tensor. Floats are float32."""
 
-    @property
-    def entries(self) -> Mapping[str, Entry]: ...
-
-    def read(self, name: str) -> npt.NDArray[Any] | None:
-        """A complete copy of a tensor in the group's first process, and None in the others. Floats are float32."""
-
-    def write(self, name: str, values: Array | None) -> None:
-        """Set a tensor in all processes to the values that the first one passes."""
+    def write(self, name: str, values: Array) -> None: ...
 
     def round_to_dtype(self, name: str, values: Array) -> None:
         """Round the values in place to those that the tensor's type can represent."""
 
+
+class Replica(Values, Protocol):
+    @property
+    def entries(self) -> Mapping[str, Entry]: ...
+
     def fingerprint(self, name: str) -> bytes:
         """A digest of a frozen tensor that does not depend on how it is sharded; valid in the first process."""
+
+
+class Divisible(Replica, Protocol):
+    """The replica of a process group. All processes make the same calls in the same order."""
+
+    def parts(self, share: Share, names: Mapping[str, str]) -> Values:
+        """Access to this process's flat part of each tensor. `names` maps the names on the servers to the replica's."""

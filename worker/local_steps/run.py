@@ -8,10 +8,11 @@ next, whenever they started.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, cast
 
 import numpy as np
 
@@ -24,10 +25,15 @@ from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.group import Group
 from paramserver.worker.local_steps import opening
 from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
-from paramserver.worker.local_steps.replica import Replica, Role
+from paramserver.worker.local_steps.replica import Divisible, Replica, Role
 from paramserver.worker.local_steps.settings import Settings
+from paramserver.worker.local_steps.shared_fragment import SharedFragment
 from paramserver.worker.model import Model
+from paramserver.worker.shares.connections import Connections
+from paramserver.worker.shares.initial import with_values
+from paramserver.worker.shares.share import Share
 from paramserver.worker.spec import rounds
+from paramserver.worker.tensors import Array
 
 PATIENCE_S = 5.0
 """How long local steps wait for an exchange in addition to the grace period, before they continue alongside it."""
@@ -71,6 +77,8 @@ class Run:
         """How many this worker has begun."""
         with contextlib.ExitStack() as self._closing:
             group.decide(lambda: self._connect(servers))
+            self._connections = Connections(group, self._client if group.leads else servers)
+            self._closing.callback(self._connections.close)
             self._open()
             self._catch_up(self._fragments)
             self._closing = self._closing.pop_all()
@@ -94,17 +102,35 @@ class Run:
         frozen = [name for name, entry in entries.items() if entry.role is Role.FROZEN and name not in exchanged]
         mark = opening.frozen_mark(self._replica, frozen)
         for index in range(settings.fragments):
-            initial = {tensor.name: self._replica.read(tensor.name) for tensor in new[index]} if new else None
             tensors = opening.with_mark(new[index], "" if index else mark) if new else None
-            roles = group.decide(lambda: self._open_model(index, tensors, initial, mark, frozen))  # noqa: B023
-            parameters, buffers = ({stored: names[stored] for stored in role} for role in roles)
-            model = self.models[index] if group.leads else None
-            self._fragments.append(Fragment(group, self._replica, model, parameters, buffers))
-            self._closing.callback(self._fragments[-1].close_copies)
+            open_model = functools.partial(self._open_model, index, tensors, mark, frozen)
+            if group.size > 1:
+                self._fragments.append(self._open_shared(open_model, names, new=bool(new)))
+            else:
+                initial = {
+                    one.name: self._replica.read(one.name).astype(np.float32, copy=False) for one in tensors or ()
+                }
+                parameters, buffers = _named(open_model(initial or None), names)
+                self._fragments.append(Fragment(self._replica, self.models[index], parameters, buffers))
         local = [name for name, entry in entries.items() if entry.role is Role.BUFFER and name not in self.exchanged]
         if local and group.leads:
             message = "the run %r was created without the buffers %s, so they stay local and are not saved with it"
             log.warning(message, settings.name, listed(local, ", "))
+
+    def _open_shared(self, open_model: Callable[[Any], Any], names: Mapping[str, str], *, new: bool) -> Fragment:
+        replica, connections, settings = cast(Divisible, self._replica), self._connections, self._settings
+
+        def values(share: Share) -> Array:
+            flat, parts = share.new(), replica.parts(share, {name: name for name in share.places})
+            for name, part in share.split(flat).items():
+                part[:] = parts.read(name)
+            return flat
+
+        roles = with_values(connections, lambda sent: open_model(sent if new else None), values, settings.timeout)
+        model = self.models[-1] if self._group.leads else None
+        fragment = SharedFragment(connections, settings, replica, model, *_named(roles, names))
+        self._closing.callback(fragment.close)
+        return fragment
 
     def _match(self) -> dict[str, str] | None:
         """The replica's names for the tensors of the run, if it exists."""
@@ -118,7 +144,7 @@ class Run:
         return names
 
     def _open_model(
-        self, index: int, new: Sequence[TensorSpec] | None, initial: Any, mark: str, frozen: Sequence[str]
+        self, index: int, new: Sequence[TensorSpec] | None, mark: str, frozen: Sequence[str], initial: Any
     ) -> list[list[str]]:
         """Returns the names of the model's parameters and of its buffers."""
         settings = self._settings
@@ -131,7 +157,7 @@ class Run:
                 name,
                 self._existing[index].tensors if new is None else new,
                 settings.outer,
-                initial and {key: values.astype(np.float32, copy=False) for key, values in initial.items()},
+                initial,
                 mode=rounds(min_workers=settings.min_workers, grace=settings.grace),
                 codec=settings.codec,
                 timeout=settings.timeout,
@@ -316,3 +342,8 @@ class Run:
 
     def close(self) -> None:
         self._closing.close()
+
+
+def _named(roles: list[list[str]], names: Mapping[str, str]) -> list[dict[str, str]]:
+    """For the parameters and for the buffers of a model: the replica's name of each one."""
+    return [{stored: names[stored] for stored in role} for role in roles]

@@ -16,10 +16,11 @@ from paramserver.wire.spec import GradientCodec
 
 
 class ErrorFeedback:
-    def __init__(self, layout: Layout, codec: GradientCodec) -> None:
+    def __init__(self, layout: Layout, codec: GradientCodec, zeros: Flat | None = None) -> None:
+        """`zeros`: the memory to use, for a handle that sends only some of the blocks."""
         self._layout = layout
         self._codec = codec
-        self._left_out = np.zeros(layout.elements, FLOAT)
+        self._left_out = np.zeros(layout.elements, FLOAT) if zeros is None else zeros
         self._sent: dict[int, Flat] = {}
         """By block: what is left out if the bytes that were last sent are applied."""
         self._step = -1

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
@@ -52,6 +53,17 @@ class Aside(Protocol):
     """Runs a function that takes long, or belongs to the caller, without blocking the event loop."""
 
     def __call__(self, function: Callable[[], T], /) -> Awaitable[T]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class SentByCaller:
+    """Values that no single process holds. `send` stores all blocks under the lease epoch, or raises LeaseGone."""
+
+    send: Callable[[Description, int], Awaitable[None]]
+
+    def __call__(self) -> Mapping[str, Any]:
+        """It counts as a function, whose values are not checked in advance."""
+        raise TypeError("these initial values cannot be read")
 
 
 class Replaced(FailedPrecondition):
@@ -138,13 +150,16 @@ class Initializer:
 
     async def _send_and_open(self, model: Description, initial: Initial, epoch: int) -> None:
         layout = Layout(model.spec)
-        if self._values is None:
+        if self._values is None and not isinstance(initial, SentByCaller):
             self.state = f"the initial values of model {model.spec.name!r} are being made"
             self._values = await self._aside(lambda: _laid_out(initial, layout))
         self.state = f"the initial values of model {model.spec.name!r} are being sent"
-        sender = Sender(self._cluster, model, epoch, self._catalogue)
         try:
-            await sender.send(self._network, self._routes, self._values, layout)
+            if isinstance(initial, SentByCaller):
+                await initial.send(model, epoch)
+            elif self._values is not None:
+                sender = Sender(self._cluster, model, epoch, self._catalogue)
+                await sender.send(self._network, self._routes, self._values, layout)
             await self._rows.load(model, epoch)
             await self._catalogue.open(model, epoch)
             self._unsent_rows = None

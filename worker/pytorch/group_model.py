@@ -1,4 +1,4 @@
-"""What `DistributedOptimizer.model` and `track()` are in a process group, where only the first process has a rank."""
+"""What `DistributedOptimizer.model` and `track()` are in a process group, whose first process holds the rank."""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ an error, because the next step would undo it.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import replace
 
 import numpy as np
@@ -41,10 +42,10 @@ def changed_error(names: list[str], step: int) -> FailedPrecondition:
 def were_loaded_before(model: Model, weights: Weights, names: list[str], timeout: float | None) -> bool:
     """Whether these parameters have the values that were loaded before the model's first step."""
     record, _ = steps_of(model).get_record(0, LOADED, 0, timeout)
-    return record is not None and all(_digest(*one) in record.value for one in weights.values(names).items())
+    return record is not None and all(digest_of(*one) in record.value for one in weights.values(names).items())
 
 
-def _digest(name: str, values: npt.NDArray[np.float32]) -> bytes:
+def digest_of(name: str, values: npt.NDArray[np.float32]) -> bytes:
     return digest([name.encode(), np.ascontiguousarray(values).reshape(-1).data.cast("B")])
 
 
@@ -54,30 +55,36 @@ def make_initial(client: Client, model: Model, weights: Weights, timeout: float 
     Raises:
         FailedPrecondition: the ranks have loaded different weights.
     """
+    loader = replace_once(client, model, lambda: _load(model, weights, timeout), timeout)
+    with client.model(model.name, timeout=timeout) as reader:  # receives float32, whatever this rank's codec is
+        stored = reader.pull(version=0, timeout=timeout)
+    for name, own in weights.values(weights.parameters).items():
+        if not np.array_equal(own, stored[name], equal_nan=True):
+            raise different(f"rank {model.rank} has loaded other values for {name!r} than rank {loader}")
+
+
+def replace_once(client: Client, model: Model, load: Callable[[], Description], timeout: float | None) -> int | None:
+    """Call `load` on the lowest rank, and open the new generation on every rank. Returns the lowest rank."""
     steps = steps_of(model)
     current = steps.description
     described = client.describe(model.name, timeout=timeout)
     held = [one.rank for one in described.ranks if one.held]
     loader = min(held, default=model.rank) if model.spec.mode is Mode.ELASTIC else 0
     if described.model == current.model and model.rank == loader:
-        described = _load(model, weights, timeout)
+        described = load()
     deadline = time.monotonic() + (client.timeout if timeout is None else timeout)
     while described.model == current.model:
         if time.monotonic() > deadline:
-            raise _different(
+            raise different(
                 f"rank {model.rank} changed its parameters before the first step, but rank {loader} did not"
             )
         time.sleep(_POLL_S)
         described = client.describe(model.name, timeout=timeout)
     steps.reopen(described, timeout)
-    with client.model(model.name, timeout=timeout) as reader:  # receives float32, whatever this rank's codec is
-        stored = reader.pull(version=0, timeout=timeout)
-    for name, own in weights.values(weights.parameters).items():
-        if not np.array_equal(own, stored[name], equal_nan=True):
-            raise _different(f"rank {model.rank} has loaded other values for {name!r} than rank {loader}")
+    return loader
 
 
-def _different(cause: str) -> FailedPrecondition:
+def different(cause: str) -> FailedPrecondition:
     return FailedPrecondition(cause, "load the same weights on every rank, or load them before creating the optimizer")
 
 
@@ -92,7 +99,7 @@ def _load(model: Model, weights: Weights, timeout: float | None) -> Description:
         scalars=initial_scalars(layout),
         rates=tuple(sorted(dict(steps.description.rates).items())),
     )
-    record = Record(LOADED, 0, 0, b"".join(_digest(*one) for one in values.items()))
+    record = Record(LOADED, 0, 0, b"".join(digest_of(*one) for one in values.items()))
     try:
         return steps.replace_model(replace(checkpoint, records=(record,)), timeout)
     except FailedPrecondition:

@@ -1,5 +1,4 @@
-"""A process group of `torch.distributed` as one worker: finds it, and moves complete tensors to and from its first
-process. A device never holds more than its shards and one complete tensor."""
+"""A process group of `torch.distributed` as one worker: finds it, and makes its collective calls."""
 
 from __future__ import annotations
 
@@ -7,7 +6,7 @@ import contextlib
 import gc
 import os
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, TypeAlias
 
@@ -117,7 +116,7 @@ class TorchGroup(Group):
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """The complete tensor in host memory in the first process; None in the others. It may share memory."""
-        whole = _assembled(tensor.detach()) if is_sharded(tensor) else tensor.detach()
+        whole = assembled(tensor.detach()) if is_sharded(tensor) else tensor.detach()
         return whole.cpu() if self.leads else None
 
     @torch.no_grad()
@@ -127,16 +126,16 @@ class TorchGroup(Group):
             whole = torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
             if values is not None:
                 whole.copy_(values)
-            dist.broadcast(whole.view(-1).view(torch.uint8), self.ranks[0], self._group)
+            self._from_first(whole.view(-1).view(torch.uint8))
             values = whole
-        if is_sharded(tensor):
-            mesh = tensor.device_mesh
-            for placement, parts, part in zip(tensor.placements, mesh.shape, mesh.get_coordinate(), strict=True):
-                if placement.is_shard():
-                    values = _chunk(values, placement.dim, parts, part)
-        # `data`: a backward pass that is still to come may have saved a buffer.
-        target = local_part(tensor)
-        (target if isinstance(tensor, torch.nn.Parameter) else target.data).copy_(values)
+        set_local_part(tensor, values)
+
+    def all_to_all(self, values: torch.Tensor, sent: list[int], received: list[int]) -> torch.Tensor:
+        """Send so many consecutive values to each process, and return those that the processes have sent here."""
+        found = torch.empty(sum(received), dtype=values.dtype, device=self._device)
+        with _explained():
+            dist.all_to_all_single(found, values.to(self._device), received, sent, self._group)
+        return found
 
     def average(self, tensor: torch.Tensor | None) -> None:
         """Replace a plain tensor with its mean over the processes."""
@@ -149,9 +148,9 @@ class TorchGroup(Group):
         if self._device is None:
             return self._through_store(data)[0]
         size = torch.tensor([len(data)], device=self._device)
-        dist.broadcast(size, self.ranks[0], self._group)
+        self._from_first(size)
         payload = self._padded(data, int(size))
-        dist.broadcast(payload, self.ranks[0], self._group)
+        self._from_first(payload)
         return bytes(payload.cpu().numpy())
 
     def _all_gather(self, data: bytes) -> list[bytes]:
@@ -161,9 +160,14 @@ class TorchGroup(Group):
         payloads = self._from_all(self._padded(data, max(sizes)))
         return [bytes(payload[:size].cpu().numpy()) for payload, size in zip(payloads, sizes, strict=True)]
 
+    def _from_first(self, tensor: torch.Tensor) -> None:
+        with _explained():
+            dist.broadcast(tensor, self.ranks[0], self._group)
+
     def _from_all(self, own: torch.Tensor) -> list[torch.Tensor]:
         found = [torch.empty_like(own) for _ in range(self.size)]
-        dist.all_gather(found, own, self._group)
+        with _explained():
+            dist.all_gather(found, own, self._group)
         return found
 
     def _padded(self, data: bytes, size: int) -> torch.Tensor:
@@ -198,6 +202,18 @@ class TorchGroup(Group):
         return found
 
 
+@contextlib.contextmanager
+def _explained() -> Iterator[None]:
+    """Keeps the type of PyTorch's error, which launchers and scripts catch."""
+    try:
+        yield
+    except RuntimeError as error:
+        raise type(error)(
+            "a collective call failed, probably because another process of this group has exited; restart all of its "
+            f"processes, which resume from the servers and lose no applied step or round. PyTorch reported: {error}"
+        ) from error
+
+
 def _device_for(group: ProcessGroup | None, tensors: Collection[torch.Tensor]) -> torch.device | None:
     """The device for collective calls. NCCL needs another GPU in each process, and a script that never calls
     `set_device` has the same current one in all."""
@@ -210,10 +226,22 @@ def _device_for(group: ProcessGroup | None, tensors: Collection[torch.Tensor]) -
     return next(used, None) or group.bound_device_id or torch.empty(0, device=min(kinds)).device
 
 
-def _assembled(tensor: torch.Tensor) -> torch.Tensor:
+def assembled(tensor: torch.Tensor) -> torch.Tensor:
     """The complete values of a DTensor. With CPU offloading its shards must first move to the device of its mesh."""
     kind = tensor.device_mesh.device_type
     return (tensor if local_part(tensor).device.type == kind else tensor.to(kind)).full_tensor()
+
+
+def set_local_part(tensor: torch.Tensor, values: torch.Tensor) -> None:
+    """Copy this process's part of the complete values into the tensor."""
+    if is_sharded(tensor):
+        mesh = tensor.device_mesh
+        for placement, parts, part in zip(tensor.placements, mesh.shape, mesh.get_coordinate(), strict=True):
+            if placement.is_shard():
+                values = _chunk(values, placement.dim, parts, part)
+    # `data`: a backward pass that is still to come may have saved a buffer.
+    target = local_part(tensor)
+    (target if isinstance(tensor, torch.nn.Parameter) else target.data).copy_(values)
 
 
 def _chunk(values: torch.Tensor, dim: int, parts: int, part: int) -> torch.Tensor:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy.typing as npt
@@ -12,10 +12,12 @@ import torch
 from paramserver.wire.checksum import digest
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.local_steps.replica import Entry, Role
+from paramserver.worker.pytorch.exchange import Exchange
 from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
 from paramserver.worker.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.pytorch.process_group import TorchGroup, local_part
 from paramserver.worker.pytorch.weights import DTYPES
+from paramserver.worker.shares.share import Share
 from paramserver.worker.tensors import Array
 
 log = logging.getLogger("paramserver.diloco")
@@ -39,19 +41,19 @@ class TorchReplica:
                 raise InvalidArgument(f"tensor {name!r}: expected a dense tensor, received {tensor.layout}")
             self.entries[name] = Entry(tuple(tensor.shape), role, tuple(tensors.aliases[name]))
 
-    def read(self, name: str) -> npt.NDArray[Any] | None:
+    def read(self, name: str) -> npt.NDArray[Any]:
         whole = self._group.gather(self._tensors[name])
-        if whole is None:
-            return None
-        return whole.to(torch.float32 if whole.is_floating_point() else torch.int64, copy=True).numpy()
+        assert whole is not None, "a group reads parts"
+        return whole.to(_exchanged_as(whole), copy=True).numpy()
 
-    def write(self, name: str, values: Array | None) -> None:
-        self._group.scatter(self._tensors[name], None if values is None else torch.as_tensor(values))
+    def write(self, name: str, values: Array) -> None:
+        self._group.scatter(self._tensors[name], torch.as_tensor(values))
 
     def round_to_dtype(self, name: str, values: Array) -> None:
-        if (dtype := self._tensors[name].dtype) is not torch.float32:
-            view = torch.from_numpy(values)
-            view.copy_(view.to(dtype))
+        _round(values, self._tensors[name].dtype)
+
+    def parts(self, share: Share, names: Mapping[str, str]) -> _Parts:
+        return _Parts(self._tensors, Exchange(self._group, self._tensors, share, names))
 
     def fingerprint(self, name: str) -> bytes:
         whole = self._group.gather(self._tensors[name])
@@ -60,6 +62,34 @@ class TorchReplica:
         # Rounded, so that workers may keep the same frozen weights in float32 or in bfloat16.
         values = whole.to_dense().bfloat16() if whole.is_floating_point() else whole.to_dense()
         return digest([values.contiguous().view(-1).view(torch.uint8).numpy().data])
+
+
+class _Parts:
+    def __init__(self, tensors: ModuleTensors, exchange: Exchange) -> None:
+        self._tensors, self._exchange = tensors, exchange
+
+    def read(self, name: str) -> npt.NDArray[Any]:
+        part = torch.empty(
+            self._exchange.part_size(name), dtype=_exchanged_as(self._tensors[name]), device="cpu"
+        ).numpy()
+        self._exchange.read({name: part})
+        return part
+
+    def write(self, name: str, values: Array) -> None:
+        self._exchange.write({name: values})
+
+    def round_to_dtype(self, name: str, values: Array) -> None:
+        _round(values, self._tensors[name].dtype)
+
+
+def _exchanged_as(tensor: torch.Tensor) -> torch.dtype:
+    return torch.float32 if tensor.is_floating_point() else torch.int64
+
+
+def _round(values: Array, dtype: torch.dtype) -> None:
+    if dtype is not torch.float32:
+        view = torch.from_numpy(values)
+        view.copy_(view.to(dtype))
 
 
 class Watch:

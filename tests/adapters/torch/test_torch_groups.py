@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import paramserver
 from paramserver.torch import DiLoCo, DistributedOptimizer
-from paramserver.worker.pytorch.process_group import TorchGroup
+from paramserver.worker.pytorch.exchange import Exchange
 from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, own_group
 
@@ -413,9 +413,9 @@ def train_with_frozen_layer(kind, **options):
             if step == 2 and options["store_frozen"]:
                 net.first.weight.data.mul_(0.5)
             loss_of(outer, worker, step, group).backward()
-            with mock.patch.object(TorchGroup, "scatter", autospec=True, side_effect=TorchGroup.scatter) as scatter:
+            with mock.patch.object(Exchange, "write", autospec=True, side_effect=Exchange.write) as write:
                 optimizer.step()
-        return whole(net), scatter.call_count
+        return whole(net), len(write.call_args.args[1])
 
 
 @pytest.mark.parametrize(("kind", "store"), [("ddp", True), ("fsdp", True), ("fsdp", False)])

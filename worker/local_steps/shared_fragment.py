@@ -1,0 +1,104 @@
+"""A fragment of a process group. Each process keeps and exchanges only its share of the weights.
+
+Every process has a `SharedFragment`, and calls its methods in the same order. Its arrays are the flat parts of the
+tensors, on which the arithmetic of `Fragment` works unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from paramserver.wire.spec import ModelSpec
+from paramserver.worker import errors
+from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
+from paramserver.worker.local_steps.replica import Divisible
+from paramserver.worker.local_steps.settings import Settings
+from paramserver.worker.model import Model
+from paramserver.worker.push.gradients import Norms
+from paramserver.worker.shares.connections import Connections
+from paramserver.worker.shares.rounds import SharedRounds
+from paramserver.worker.tensors import Array
+
+
+class SharedFragment(Fragment):
+    def __init__(
+        self,
+        connections: Connections,
+        settings: Settings,
+        replica: Divisible,
+        model: Model | None,
+        parameters: Mapping[str, str],
+        buffers: Mapping[str, str],
+    ) -> None:
+        """`model` is None except in the first process."""
+        self._connections, self._timeout = connections, settings.timeout
+        self._norms = Norms(settings.options.get("clip_norm"), settings.options.get("reject_norm"))
+        self._rounds = SharedRounds(connections, model, self._norms)
+        self._share = self._rounds.share
+        super().__init__(replica.parts(self._share, {**parameters, **buffers}), model, parameters, buffers)
+        self._values: Array | None = None
+        """The contribution that `send` is putting together."""
+        self._repeats: list[SharedRounds] = []
+        """Further members that repeat the contribution in flight."""
+        self._copies: list[Model] = []
+        """Their models, in the first process."""
+
+    @property
+    def _spec(self) -> ModelSpec:
+        return self._share.layout.spec
+
+    def fetch(self, timeout: float | None) -> None:
+        self._rounds.join(timeout)
+        self._rounds.pull_newest(timeout)
+        self.round, self._received = self._rounds.step, self._share.split(self._rounds.weights)
+
+    def _room_for(self, stored: str, local: Array) -> Array:
+        if self._values is None:
+            self._values = self._share.new()
+        return self._values[self._share.parts[stored]]
+
+    def _contribute(self, moved: dict[str, Array], buffers: Mapping[str, Any], weight: int) -> None:
+        values, self._values = self._values, None
+        assert values is not None
+        try:
+            self._rounds.contribute(values, buffers, weight, EXCHANGE_S_MAX)
+        except errors.NonFinite as error:
+            self._rejected = error
+            self._rounds.sit_out(EXCHANGE_S_MAX)
+
+    def count_processes(self, open_again: Callable[[str], Model]) -> bool:
+        """If the round lacks members, repeat the contribution once for each further process of the group, as each of
+        them did in release 0.1.0. Returns whether that was necessary."""
+        group = self._connections.group
+        if self._repeats or not self.is_deserted():
+            return False
+        for _ in range(group.size - 1):
+            group.decide(lambda: self._copies.append(open_again(self._spec.name)))
+            repeat = SharedRounds(self._connections, self._copies[-1] if group.leads else None, self._norms)
+            self._repeats.append(repeat)
+            repeat.join(self._timeout)
+            repeat.pull_newest(self._timeout)
+            if repeat.step == self.round:
+                repeat.repeat(self._rounds, EXCHANGE_S_MAX)
+        return True
+
+    def _await(self, seconds: float) -> dict[str, Any]:
+        found = self._rounds.outcome(seconds, self._timeout)
+        if "why" not in found:
+            self._received = self._share.split(self._rounds.weights)
+            self._close_copies()
+        return found
+
+    def is_deserted(self) -> bool:
+        return self._rounds.lacks_members()
+
+    def _close_copies(self) -> None:
+        while self._repeats:
+            self._repeats.pop().close()
+        while self._copies:
+            self._copies.pop().close()
+
+    def close(self) -> None:
+        self._close_copies()
+        self._rounds.close()

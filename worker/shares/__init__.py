@@ -1,0 +1,1 @@
+"""One rank whose processes each exchange a share of the model with the servers. It knows no framework."""

@@ -1,0 +1,82 @@
+"""Connects the processes of a group to the servers, and gives each one its share of a model.
+
+The first process has the group's client. Another process connects only when it gets a share. If it cannot reach the
+servers, the others take its share.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import astuple
+from typing import Any
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.layout import Layout
+from paramserver.wire.protos import spec_from_proto, spec_to_proto, view_from_proto
+from paramserver.worker.client import Client, connect
+from paramserver.worker.cluster.catalogue import Description, Shard
+from paramserver.worker.errors import ParameterServerError
+from paramserver.worker.group import Group
+from paramserver.worker.shares.share import Share
+
+log = logging.getLogger("paramserver")
+
+CONNECT_S = 10.0
+
+
+class Connections:
+    def __init__(self, group: Group, servers: object) -> None:
+        """`servers`: the group's client in the first process. The others use it only if the script passed a client."""
+        self.group = group
+        self._client, self._owned = servers if isinstance(servers, Client) else None, False
+        self._addresses, self._cluster, self.timeout_s = group.decide(
+            lambda: (list(self.client.nodes.values()), self.client.cluster, self.client.timeout)
+        )
+        self._reachable = {0: True}
+
+    @property
+    def client(self) -> Client:
+        assert self._client is not None, "only a process with a share is connected"
+        return self._client
+
+    def divide(self, model: Callable[[], Description]) -> tuple[Share, Description]:
+        """The share of this process, and a description that lists only its shards. Only the first process calls
+        `model`."""
+        found = self.group.decide(lambda: _plain(model()))
+        spec, shards = spec_from_proto(pb.ModelSpec.FromString(found.pop("spec"))), found.pop("shards")
+        count = min(len(shards), self.group.size)
+        wanted = [at * self.group.size // count for at in range(count)]  # spread, because a group may span machines
+        if new := [index for index in wanted if index not in self._reachable]:
+            connected = self.group.collect(lambda: self.group.index in new and self._connect())
+            self._reachable |= {index: connected[index] for index in new}
+        owners = [index for index in wanted if self._reachable[index]]
+        share = Share(Layout(spec), [Shard(*one) for one in shards], owners, self.group.index)
+        view = view_from_proto(pb.View())
+        return share, Description(spec=spec, shards=share.shards, view=view, ranks=(), **found)
+
+    def _connect(self) -> bool:
+        try:
+            if self._client is None:
+                self._client, self._owned = connect(self._addresses, timeout=CONNECT_S), True
+                self._client.timeout = self.timeout_s
+            if self._client.cluster == self._cluster:
+                return True
+            problem = "it has reached another cluster"
+        except ParameterServerError as error:
+            problem = error.cause
+        message = "process %d of the group cannot use the servers, so the others exchange and hold its share: %s"
+        log.warning(message, self.group.index, problem)
+        return False
+
+    def close(self) -> None:
+        if self._owned:
+            self.client.close()
+
+
+def _plain(model: Description) -> dict[str, Any]:
+    return {
+        "spec": spec_to_proto(model.spec).SerializeToString(),
+        "shards": [astuple(shard) for shard in model.shards],
+        **{name: getattr(model, name) for name in ("model", "generation", "placement_epoch", "open")},
+    }

@@ -1,0 +1,147 @@
+"""The engines that push and pull one share under the lease of the group's first process.
+
+Each one is an ordinary engine for a model that has only this process's shards. It cannot claim or renew the rank. It
+gets the lease from `SharedRank`, and reports there when a server has rejected it. Everything here runs on the client's
+event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus
+from paramserver.wire.layout import Layout
+from paramserver.wire.plan import Plan
+from paramserver.wire.spec import GradientCodec, Mode
+from paramserver.worker.cluster.rank_lease import RankLease
+from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.pull.puller import PulledBlock
+from paramserver.worker.push.asynchronous import AsyncEngine
+from paramserver.worker.push.control import ANY_VIEW, StepControl
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.error_feedback import ErrorFeedback
+from paramserver.worker.push.rounds import MemberEngine
+from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.shares.share import Share
+
+
+class BorrowedLease(RankLease):
+    """A copy of the first process's lease. That process renews and releases it, so this one never does."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._terms = -1, 0
+        self._updated = asyncio.Event()
+        self.rejected = False
+        """Whether a server has rejected this lease, so that the first process must claim the rank again."""
+
+    @property
+    def lease_epoch(self) -> int:
+        return self._terms[1]
+
+    def update(self, rank: int, lease_epoch: int, view: int, step: int) -> None:
+        self.learn_view(view)
+        before, self._terms = self._terms, (rank, lease_epoch)
+        if before != self._terms:
+            self.rank, self.step, self.rejected = rank, step, False
+            self._updated.set()
+            self._updated = asyncio.Event()
+            self._changed()
+
+    async def reclaim(self, lease_epoch: int) -> None:
+        if lease_epoch == self.lease_epoch:
+            self.rejected = True
+            await self._updated.wait()
+
+
+class ShareEngine(Engine):
+    def borrow(self, share: Share, step: int, resumed_step: int | None) -> BorrowedLease:
+        """Use this in place of `claim` or `join`, and update the lease at once."""
+        self._share, self.step, self._seen, self._resumed_step = share, step, step, resumed_step
+        if isinstance(self.codec, GradientCodec):
+            self._feedback = ErrorFeedback(self.layout, self.codec, share.addressed(share.new()))
+        lease = BorrowedLease(self._catalogue, self.model, 0, changed=self._lease_changed, lost=self._fail)
+        self._lease = lease
+        for shard in self.model.shards if self.model.spec.mode is not Mode.ROUNDS else ():
+            pusher = GroupPusher(shard.group, network=self._network, routes=self._routes, owner=self)
+            self._pushers[shard.group] = pusher
+            pusher.start()
+        return lease
+
+    async def _describe_again(self) -> bool:
+        described = await self._catalogue.describe_again(self.model)
+        if not set(self.model.shards) <= set(described.shards) or described.generation != self.model.generation:
+            raise FailedPrecondition("the model's blocks have moved to other data groups", "open the model again")
+        before, self.model = self.model, replace(described, shards=self.model.shards)
+        return described.placement_epoch != before.placement_epoch
+
+
+class AsyncShareEngine(ShareEngine, AsyncEngine):
+    def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
+        super()._note(got, with_weights=with_weights)
+        if got.keys() >= self._share.blocks.keys():
+            self._seen = max(self._seen, min(got.values()).version)
+
+
+class MemberShareEngine(ShareEngine, MemberEngine):
+    def __init__(self, **parts: Any) -> None:
+        super().__init__(**parts)
+        self._changed = asyncio.Event()
+
+    def _lease_changed(self) -> None:
+        self._changed.set()
+
+
+def engine_for(mode: Mode) -> type[ShareEngine]:
+    return MemberShareEngine if mode is Mode.ROUNDS else AsyncShareEngine if mode.asynchronous else ShareEngine
+
+
+class SharedControl(StepControl):
+    """The norm of a clipped step needs the sums of all blocks (S16 one-norm). Each process reports what the leaders of
+    its blocks have sent, and handles the reports of the others as if it had received those frames itself."""
+
+    def __init__(self, layout: Layout, plan: Plan, blocks: int, wake: Callable[[], None]) -> None:
+        """`blocks`: how many this process has. `wake` is called when it begins to wait for the other processes."""
+        super().__init__(layout, plan)
+        self._own_blocks, self._wake = blocks, wake
+        self._own_view, self._own_summed = 0, set[int]()
+        self._unreported: list[tuple[int, int, float, tuple[float, ...]]] = []
+        self._applied_norm: float | None = None
+
+    @property
+    def needs_others(self) -> bool:
+        released = self.release is not None and self.release[0] in (ANY_VIEW, self._view)
+        return (
+            self._clips and not released and (self._own_view, len(self._own_summed)) == (self._view, self._own_blocks)
+        )
+
+    def summed(self, frame: BlockFrame) -> None:
+        super().summed(frame)
+        self._unreported.append((frame.block, frame.view, frame.norm, frame.scalars))
+        if frame.view > self._own_view:
+            self._own_view, self._own_summed = frame.view, set()
+        if frame.view == self._own_view:
+            self._own_summed.add(frame.block)
+        if self.needs_others:
+            self._wake()
+
+    def applied(self, frame: BlockFrame) -> None:
+        super().applied(frame)
+        self._applied_norm = self.norm
+
+    def report(self) -> list[Any]:
+        sums, self._unreported = self._unreported, []
+        return [sums, self._applied_norm]
+
+    def merge(self, report: list[Any]) -> None:
+        sums, applied_norm = report
+        for block, view, norm, scalars in sums:
+            fields = {"block": block, "view": view, "norm": norm, "scalars": scalars}
+            super().summed(BlockFrame(step=0, version=0, status=BlockStatus.SUMMED, **fields))
+        if applied_norm is not None:
+            self.norm = self.norm if applied_norm == NO_NORM else applied_norm
+            self._applied = True
+            self._decide()

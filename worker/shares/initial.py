@@ -1,0 +1,122 @@
+"""Gives a new model its first values from the shares of a group (M3 initial-values-once).
+
+The first process creates the model and holds the initialization lease. Whether values are needed becomes known only
+during that call, so it runs on another thread while the processes wait for its requests together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import queue
+import threading
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from paramserver.wire.layout import Flat
+from paramserver.wire.records import Record
+from paramserver.worker.checkpoint.contents import initial_scalars
+from paramserver.worker.checkpoint.load import Loader
+from paramserver.worker.client import Client
+from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.errors import Cancelled, NotFound
+from paramserver.worker.push.initial_values import Sender, SentByCaller
+from paramserver.worker.shares.connections import Connections
+from paramserver.worker.shares.share import Share
+from paramserver.worker.transport.refusals import LeaseGone
+
+T = TypeVar("T")
+
+
+def with_values(
+    connections: Connections,
+    function: Callable[[SentByCaller], T],
+    values: Callable[[Share], Flat],
+    timeout: float | None,
+    *,
+    with_state: bool = False,
+) -> T:
+    """Call `function` in the first process, as `Group.decide` does, and send values whenever its argument is used.
+
+    Args:
+        values: Returns this process's share. All processes call it together.
+        with_state: Send the optimizer's first state too, as a load must.
+    """
+    group, events = connections.group, queue.SimpleQueue[dict[str, Any]]()
+    event: dict[str, Any] = {}
+
+    async def request(model: Description, epoch: int) -> None:
+        events.put({"model": model, "epoch": epoch, "reply": (reply := concurrent.futures.Future[None]())})
+        await asyncio.wrap_future(reply)
+
+    def run() -> None:
+        try:
+            events.put({"result": function(SentByCaller(request))})
+        except BaseException as error:
+            events.put({"error": error})
+
+    def next_event() -> dict[str, Any]:
+        event.clear()
+        event.update(events.get())
+        if "error" in event:
+            raise event["error"]
+        return {key: event[key] for key in ("result", "epoch") if key in event}
+
+    if group.leads:
+        threading.Thread(target=run, name="paramserver-opening", daemon=True).start()
+    while "epoch" in (found := group.decide(next_event)):
+        failure: Exception | None = Cancelled("the initial values were not sent")
+        try:
+            share, model = connections.divide(lambda: event["model"])
+            lost = _send(connections, share, model, found["epoch"], values(share), timeout, with_state=with_state)
+            failure = LeaseGone(lost) if lost else None
+        finally:
+            if group.leads:
+                with contextlib.suppress(concurrent.futures.InvalidStateError):  # the call has timed out
+                    event["reply"].set_exception(failure) if failure else event["reply"].set_result(None)
+    result: T = found["result"]
+    return result
+
+
+def _send(
+    connections: Connections,
+    share: Share,
+    model: Description,
+    epoch: int,
+    values: Flat,
+    timeout: float | None,
+    *,
+    with_state: bool,
+) -> str:
+    """Returns why the lease was lost, or an empty string if all shares are stored."""
+
+    async def send(client: Client) -> str:
+        slots = model.spec.optimizer.first_state(share.elements)[0] if with_state else ()
+        for part, array in enumerate((values, *slots)):
+            scalars = initial_scalars(share.layout) if with_state and not part else None
+            sender = Sender(client._cluster, model, epoch, client._catalogue, part=part, scalars=scalars)
+            try:
+                await sender.send(client._network, client._routes, share.addressed(array), share.layout)
+            except (LeaseGone, NotFound) as error:
+                return error.cause
+        return ""
+
+    def own() -> str:
+        if not share.shards:
+            return ""
+        calls, what = connections.client._calls, f"sending the initial values of {model.spec.name!r}"
+        return calls.result(calls.start(send(connections.client), timeout, what))
+
+    return max(connections.group.collect(own))
+
+
+def load(
+    client: Client, model: Description, values: SentByCaller, record: Record, timeout: float | None
+) -> Description:
+    """Replace a model with a new generation at step 0 that has these values and this record."""
+    loader = Loader(
+        network=client._network, cluster=client._cluster, routes=client._routes, catalogue=client._catalogue
+    )
+    work = loader.start_over(model, values, record)
+    return client._calls.result(client._calls.start(work, timeout, f"loading weights into {model.spec.name!r}"))

@@ -1,0 +1,179 @@
+"""The steps of a rank that a group shares, in synchronous and asynchronous training.
+
+A step is done when every share has had it, so no process begins the next one earlier (S6 two-versions).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from paramserver.wire.checksum import crc32c
+from paramserver.wire.codecs import Codec
+from paramserver.wire.frames import NO_NORM, PushKind
+from paramserver.wire.layout import Flat
+from paramserver.wire.plan import Plan, encode_plan
+from paramserver.worker.model import Model, components, steps_of
+from paramserver.worker.param_groups import Hyperparameters, plan_of
+from paramserver.worker.pull.puller import Puller, Want
+from paramserver.worker.push.control import NO_CHECKSUM, Selection
+from paramserver.worker.push.gradients import Norms
+from paramserver.worker.shares.checks import Checks
+from paramserver.worker.shares.connections import Connections
+from paramserver.worker.shares.engines import SharedControl
+from paramserver.worker.shares.rank import SharedRank
+from paramserver.worker.transport.retry import Budget
+
+
+@dataclass(slots=True)
+class Received:
+    """A `Target` for the weights of one share."""
+
+    flat: Any
+    version: int = 0
+    versions: tuple[int, ...] = ()
+    clocks: tuple[int, ...] = ()
+    age_ms: int = 0
+
+
+class SharedSteps(SharedRank):
+    def __init__(self, connections: Connections, model: Model | None, norms: Norms) -> None:
+        super().__init__(connections, model)
+        self._checks = Checks(self, norms)
+        self.gradient = self.share.new()
+        """The caller writes the gradients and the buffers here before `push`."""
+        self.weights = self.share.new()
+        """Pulls and steps write here."""
+        self._received = Received(self.share.addressed(self.weights))
+        self._checksums: dict[int, int] = {}
+        """Of the blocks in `weights` that were kept in the last step."""
+        self._pulled_apart: set[int] = set()
+        self._filled: set[str] = set()
+        """The tensors that are not zero in `gradient`."""
+        self._unsent: tuple[Any, ...] | None = None
+        self._mixed = False
+        """Whether the shares in `weights` are of different versions."""
+        self._lend()
+
+    def _what(self, call: str) -> str:
+        return f"{call} of {self.share.layout.spec.name!r}"
+
+    def select(self, codec: Codec | None, others: Collection[int]) -> None:
+        """Steps receive their weights in `codec`, or None for the model's, and pull the `others` blocks afterwards."""
+        self._pulled_apart = set(others)
+        if self._engine is not None:
+            self._on_loop(self._engine.select(codec or self.weights_codec))
+
+    def pull(self, timeout: float | None, version: int | None = None) -> None:
+        """Fill `weights` with that version, or with the one for the next step."""
+
+        async def work(_: Budget) -> int:
+            await self.engine.pull(self._received, version=version)
+            return self.engine.step
+
+        self._checksums, self._control = {}, None
+        # In elastic training, the other ranks may have continued without this one while some shares were pulled.
+        while len(set(steps := self._run(work, timeout, self._what("pull")))) > 1:
+            self._set_step(max(steps))
+        self._set_step(steps[0])
+        self._mixed = False
+
+    def pull_exactly(self, version: int, timeout: float | None) -> Flat:
+        """A new array with this share of a version in float32, whatever the rank's codec is."""
+        values = self.share.new()
+
+        async def work(_: Budget) -> None:
+            client, model = self._connections.client, self.engine.model
+            parts: dict[str, Any] = {"network": client._network, "cluster": client._cluster, "routes": client._routes}
+            puller = Puller(model=lambda: model, layout=self.share.layout, **parts)
+            await puller.pull(Want(version), self.share.addressed(values))
+
+        self._run(work, timeout, self._what("pull"))
+        return values
+
+    def repeat_last_step(self) -> None:
+        self._set_step(self.step - 1)
+
+    def push(
+        self,
+        names: Collection[str],
+        buffers: Collection[str],
+        hyperparameters: Hyperparameters | None,
+        *,
+        skip: bool,
+        codecs: Mapping[int, Codec],
+        resting: Collection[int],
+    ) -> None:
+        """Check the step and begin it. `wait` must follow.
+
+        Args:
+            names: The tensors that have a gradient.
+            buffers: The buffers that have new values.
+            skip: Skip the step on all ranks.
+            codecs: By block, codecs that replace the rank's.
+            resting: The blocks that are expected to keep their weights, which are then not received.
+
+        Raises:
+            InvalidArgument, NonFinite, NormTooLarge: Nothing was sent.
+        """
+        share, layout, step = self.share, self.share.layout, self.step
+
+        def plan() -> list[Any]:
+            components(self.model).handle.check()
+            made = plan_of(layout.spec, components(self.model).handle.plan, hyperparameters)
+            return [encode_plan(made), made.max_grad_norm]
+
+        given = {*names, *buffers}
+        empty = {block for block in share.blocks if given.isdisjoint(share.names_in(block))}
+        for name in self._filled - given:
+            self.gradient[share.parts[name]] = 0
+        self._filled = given
+        encoded, max_grad_norm = self.group.decide(plan)
+        values = self._checks.judged(self.gradient, step) if names and not skip else None
+        kind = PushKind.GRADIENT if values is not None else PushKind.SKIP if names or skip else PushKind.EMPTY
+        self._control = control = SharedControl(
+            layout, Plan(max_grad_norm=max_grad_norm), len(share.blocks), self._news.set
+        )
+        control.plan = encoded
+        self._checksums = {block: self._checksum(block) for block in resting if block in share.blocks}
+        control.selection = Selection(dict(codecs), dict.fromkeys(self._pulled_apart, NO_CHECKSUM) | self._checksums)
+        absent = {at for at, name in enumerate(share.places) if name not in given}
+        control.submit(absent, share.addressed(self.gradient, layout.trained_elements) if buffers else None)
+        gradient = None if values is None else share.addressed(values)
+        self._unsent = step, kind, gradient, self._received, empty, None, control
+
+    def _checksum(self, block: int) -> int:
+        return self._checksums.get(block) or crc32c(self.weights[self.share.blocks[block]].data.cast("B"))
+
+    def wait(self, timeout: float | None) -> set[int]:
+        """Wait until the step is applied and `weights` holds its result. After an error, call this again.
+
+        Returns:
+            The resting blocks that have kept their weights.
+        """
+
+        async def work(budget: Budget) -> list[Any]:
+            engine, control = self.engine, self._control
+            if self._unsent is not None:
+                unsent, self._unsent = self._unsent, None
+                engine.begin(*unsent)
+            with engine.awaited.watching():
+                await engine.wait(budget)
+            reported = {} if control is None else control.selection.reported
+            kept = [block for block, checksum in self._checksums.items() if reported.get(block) == checksum]
+            return [engine.step, engine.norm, engine.identical, kept]
+
+        self._begin(work, timeout, self._what(f"step {self.step}"), ends=False)
+        steps, norms, identical, kept = zip(*self._results() or (), strict=True)
+        unchanged = {block for blocks in kept for block in blocks} if set(steps) == {self.step + 1} else set()
+        self._checksums = {block: one for block, one in self._checksums.items() if block in unchanged}
+        self._mixed |= len(set(steps)) > 1
+        self._set_step(max(steps))
+        if self._mixed:
+            self.pull(timeout)
+        if self.group.leads:
+            self._holder.norm = next((norm for norm in norms if norm != NO_NORM), NO_NORM)
+            self._holder.identical = all(identical)
+            steps_of(self.model).pushed = self.step
+        return unchanged
