@@ -42,7 +42,7 @@ def test_saving_and_loading_never_hold_the_weights(client, tmp_path, suffix, lar
         finally:
             tracemalloc.stop()
         assert peak < values["w"].nbytes
-        assert isinstance(checkpoint.weights, file_flat.FileFlat)
+        assert checkpoint.weights.tobytes() == model.pull().flat.tobytes()
         client.load(saved.path, name="streamed")
         monkeypatch.undo()
         client.load(saved.path, name="in memory")

@@ -45,6 +45,9 @@ class FileFlat:
                 values[start + low - place.start : start + high - place.start] = found
         return values
 
+    def tobytes(self) -> bytes:
+        return self[0 : self.nbytes // FLOAT.itemsize].tobytes()
+
     def array(self, place: slice, shape: tuple[int, ...]) -> AnyArray:
         """These elements in that shape. They are not read if they are part of one piece."""
         start, piece = self._pieces[bisect_right(self._starts, place.start) - 1]
