@@ -96,6 +96,7 @@ class Assembly:
     ) -> None:
         cluster = identity.cluster
         self._spill = spill
+        self._limits = limits
         self._identity = identity
         self._runtime = runtime
         self._threads = threads
@@ -205,6 +206,7 @@ class Assembly:
                 cluster=me.cluster,
                 zone=me.zone,
                 members=lambda: self._members() if self._folder.activated else {},
+                limits=self._limits,
             ).handlers(clients),
             self.data.handlers(clients),
             self._locks.handlers(clients),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -21,6 +22,8 @@ from paramserver.server.catalogue.state import Member, Model, Node, Role
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Calls, Context, Unary
 from paramserver.server.rpc.groups import Groups
+from paramserver.server.rpc.limits import Limits
+from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.security.tokens import CALLER, check_model, forbidden, limited
 from paramserver.server.shard.commands import Loaded
 from paramserver.v1 import paramserver_pb2 as pb
@@ -57,6 +60,7 @@ class CatalogueService:
         cluster: bytes,
         zone: str = "",
         members: Callable[[], Mapping[NodeId, Node]] = dict,
+        limits: Limits | None = None,
     ) -> None:
         self._leader = leader
         self._machine = machine
@@ -64,6 +68,7 @@ class CatalogueService:
         self._cluster = cluster
         self._zone = zone
         self._members = members
+        self._capacity = StreamCapacity(limits or Limits(), lambda group: [node for _, node in groups.places(group)])
 
     def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
         methods = {
@@ -167,7 +172,15 @@ class CatalogueService:
     async def _create_model(self, request: pb.CreateModelRequest, context: Context) -> pb.ModelDescription:
         caller = _caller(request.session, request.sequence, request.secret)
         spec = await _spec(request.spec)
+        self._check_streams(spec)
         return protos.from_model(await self._leader.lifecycle.create_model(caller, spec, stripes=request.stripes))
+
+    def _check_streams(self, spec: ModelSpec) -> None:
+        """A model that exists can still be opened and read. Its ranks are checked when they are claimed."""
+        self._leader.require_leadership()
+        if self._machine is not None and self._machine.named(self._machine.known_as(spec.name)) is None:
+            self._capacity.keep_only(self._machine.models.__contains__)
+            self._capacity.check_new(spec, [group for group in self._groups.layout if group])
 
     async def _load_model(self, request: pb.LoadModelRequest, context: Context) -> pb.LoadModelResponse:
         caller = _caller(request.session, request.sequence, request.secret)
@@ -244,7 +257,10 @@ class CatalogueService:
 
     async def _claim_rank(self, request: pb.ClaimRankRequest, context: Context) -> pb.ClaimRankResponse:
         caller = _caller(request.session, request.sequence, request.secret)
-        claim = await self._leader.claim_rank(caller, request.model, request.generation, request.rank)
+        self._leader.require_leadership()
+        model = None if self._machine is None else self._machine.models.get(request.model)
+        with contextlib.nullcontext() if model is None else self._capacity.claiming(model, request.rank):
+            claim = await self._leader.claim_rank(caller, request.model, request.generation, request.rank)
         return pb.ClaimRankResponse(
             lease_epoch=claim.lease_epoch,
             view=view_to_proto(claim.view),

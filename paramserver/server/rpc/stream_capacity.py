@@ -1,0 +1,89 @@
+"""Rejects a model or a rank whose push streams cannot all be open at once, because no step would ever complete.
+
+Each rank needs one stream per group of its model. The check assumes the best case, in which the nodes lead equally many
+of these groups, and that all nodes have the limits of this one. It is not a part of the replicated state.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.server.catalogue.state import Model, ModelId
+from paramserver.server.rpc.admission import IDENTITY
+from paramserver.server.rpc.limits import Limits
+from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.layout import Layout
+from paramserver.wire.spec import Mode, ModelSpec
+
+
+class StreamCapacity:
+    """`nodes_of`: the nodes that have a replica of a group."""
+
+    def __init__(self, limits: Limits, nodes_of: Callable[[GroupId], Sequence[NodeId]]) -> None:
+        self._limits = limits
+        self._nodes_of = nodes_of
+        self._claiming: list[tuple[ModelId, int, str]] = []
+        """The claims in progress, with their callers' identities."""
+        self._identities: dict[ModelId, dict[int, str]] = {}
+        """By model and rank: the identity that claimed it last at this node."""
+
+    def check_new(self, spec: ModelSpec, data_groups: Sequence[GroupId]) -> None:
+        """Raises `Refusal` if the ranks that every step needs are too many."""
+        if spec.mode is not Mode.PUBLISHED:
+            shards = len(data_groups) if spec.tables else min(len(data_groups), Layout(spec).blocks)
+            self._check(spec, _needed_ranks(spec), self._led(shards, data_groups))
+
+    @contextlib.contextmanager
+    def claiming(self, model: Model, rank: int) -> Iterator[None]:
+        """Surrounds a claim. Raises `Refusal` if the rank is one too many, in all or for the caller's identity."""
+        identity = IDENTITY.get()
+        if model.spec.mode is not Mode.PUBLISHED:
+            known = self._identities.get(model.model, {})
+            holders = {one: known.get(one) for one, lease in enumerate(model.leases) if lease.held}
+            holders |= {one: caller for of, one, caller in self._claiming if of == model.model} | {rank: identity}
+            led = self._led(len(model.groups), model.groups)
+            self._check(model.spec, max(len(holders), _needed_ranks(model.spec)), led)
+            self._check(model.spec, sum(one == identity for one in holders.values()), led, identity)
+        claim = model.model, rank, identity
+        self._claiming.append(claim)
+        try:
+            yield
+            self._identities.setdefault(model.model, {})[rank] = identity
+        finally:
+            self._claiming.remove(claim)
+
+    def keep_only(self, exists: Callable[[ModelId], bool]) -> None:
+        """Forget deleted models."""
+        self._identities = {model: known for model, known in self._identities.items() if exists(model)}
+
+    def _led(self, shards: int, groups: Sequence[GroupId]) -> int:
+        """How many of the model's groups the busiest node leads, at least."""
+        nodes = {node for group in groups for node in self._nodes_of(group)}
+        return -(-shards // max(1, len(nodes)))
+
+    def _check(self, spec: ModelSpec, ranks: int, led: int, identity: str = "") -> None:
+        limits, streams = self._limits, ranks * led
+        # Each rank also has a stream of announcements.
+        for needed, what, flag, most in (
+            (streams, "push streams", "--streams-max", limits.streams_max),
+            (streams + ranks, "calls", "--calls-max", limits.calls_max),
+        ):
+            allowed = limits.share(most) if identity else most
+            if needed > allowed:
+                whose, limit, hint = "", f"{flag} is {most}", f"raise {flag}"
+                if identity:
+                    whose, limit = f" of {identity}", f"one identity may have {allowed} of {flag} {most}"
+                    hint += " or --identity-percent"
+                raise Refusal(
+                    Reason.TOO_LARGE,
+                    f"{ranks} ranks{whose} of model {spec.name!r} need {needed} {what} at a node that leads {led} of "
+                    f"its groups, but {limit}",
+                    field="ranks",
+                    hint=f"{hint} on every server, add servers, or use fewer ranks",
+                )
+
+
+def _needed_ranks(spec: ModelSpec) -> int:
+    return spec.ranks if spec.mode in (Mode.FIXED, Mode.SSP) else spec.min_workers
