@@ -23,6 +23,7 @@ from paramserver.wire.spec import (
     BLOCK_BYTES_MIN,
     BLOCK_TENSORS_MAX,
     GRACE_MS_MAX,
+    RANKS_DEFAULT,
     RANKS_MAX,
     STALENESS_MAX,
     Codec,
@@ -189,7 +190,7 @@ class Spec:
             tensors: A mapping from names to shapes, or to arrays of those shapes. Dimensions must be at least 1, and
                 `()` is a scalar. Tensors are stored and sent as float32, in this order.
             optimizer: The optimizer that the servers run, such as `paramserver.sgd(0.1)`.
-            ranks: The number of workers, from 1 to 64. The default is 1. In elastic training, rounds and ASP it is
+            ranks: The number of workers, from 1 to 1,024. The default is 1. In elastic training, rounds and ASP it is
                 the maximum number, and the default is 64.
             mode: `bsp()` (the default), `bsp(elastic=True)`, `asp()`, `ssp()` or `rounds()`.
             reduction: Whether the ranks' gradients are averaged or summed. ASP and SSP apply each gradient alone.
@@ -214,7 +215,7 @@ class Spec:
         log = codec_of("log_codec", log_codec)
         size = BLOCK_BYTES_DEFAULT if block_bytes is None else block_bytes
         if ranks is None:
-            ranks = 1 if _mode_fields(mode)[0] in (Kind.FIXED, Kind.SSP) else RANKS_MAX
+            ranks = 1 if _mode_fields(mode)[0] in (Kind.FIXED, Kind.SSP) else RANKS_DEFAULT
         for field, value in (("ranks", ranks), ("block_bytes", size)):
             if isinstance(value, bool) or not isinstance(value, int):
                 raise InvalidArgument(f"{field} {value!r}", "expected a whole number")

@@ -35,7 +35,7 @@ EPILOG = """\
 example, in two terminals (R = 0, 1):
   paramserver worker --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 --rank R --ranks 2 --steps 400
 
-elastic training, with up to 64 workers:
+elastic training, with up to 64 workers by default:
   paramserver worker --servers ... --elastic --model-name free
 
 asynchronous training, in which a worker may be up to 3 steps ahead of the slowest:
@@ -50,13 +50,13 @@ See docs/models.md for networks, data formats and precision.
 FLAGS = (
     flags.SERVERS,
     Flag("--rank", "this worker's rank, from 0; or set PARAMSERVER_RANK. With --mode asp, the default is a free rank",
-         flags.integer(0, 63), 0, "R", environment="PARAMSERVER_RANK"),
-    Flag("--ranks", "number of workers (world size)", flags.integer(1, 64), 1, "N", environment="PARAMSERVER_RANKS"),
+         flags.integer(0, 1023), 0, "R", environment="PARAMSERVER_RANK"),
+    Flag("--ranks", "number of workers (world size)", flags.integer(1, 1024), 1, "N", environment="PARAMSERVER_RANKS"),
     flags.MODE,
     flags.STALENESS,
     Flag("--elastic", "elastic training: a step waits only for the live workers. Without --rank, the worker takes a "
          "free rank; --ranks is the maximum number of workers, 64 by default"),
-    Flag("--min-workers", "with --elastic: minimum number of workers per step", flags.integer(1, 64), 1, "N"),
+    Flag("--min-workers", "with --elastic: minimum number of workers per step", flags.integer(1, 1024), 1, "N"),
     Flag("--steps", "train until the model reaches this step; with asp and ssp, until this rank does",
          flags.integer(1, 10**9), 400, "N"),
     Flag("--pace-ms", "delay before each step, to simulate a larger network", flags.number(0, 60_000), 0.0, "MS"),
@@ -131,7 +131,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
     """Adds to `problems` what is wrong with the flags together."""
     from paramserver.wire.optimizers import OPTIMIZERS
-    from paramserver.wire.spec import RANKS_MAX, codec_named, gradient_codec_named
+    from paramserver.wire.spec import RANKS_DEFAULT, codec_named, gradient_codec_named
     from paramserver.worker.data import digits
     from paramserver.worker.data.augment import USUAL, parse_augmentation
     from paramserver.worker.reference.config import TrainConfig, parse_optimizer
@@ -159,7 +159,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
         servers=",".join(values["servers"] or ("127.0.0.1:1",)),
         model_name=values["model_name"],
         rank=values["rank"] if "rank" in given or not (elastic or mode == "asp") else None,
-        ranks=values["ranks"] if "ranks" in given or not (elastic or mode == "asp") else RANKS_MAX,
+        ranks=values["ranks"] if "ranks" in given or not (elastic or mode == "asp") else RANKS_DEFAULT,
         elastic=elastic,
         mode=mode,
         staleness=values["staleness"] or 0,

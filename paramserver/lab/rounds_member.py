@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 import paramserver
-from paramserver.wire.spec import RANKS_MAX
+from paramserver.wire.spec import RANKS_DEFAULT
 from paramserver.worker.reference.config import TrainConfig
 from paramserver.worker.reference.evaluate import Evaluation, evaluate
 
@@ -33,7 +33,9 @@ class Digits:
     """The bundled network on the bundled images."""
 
     def __init__(self, seed: int) -> None:
-        self._config = TrainConfig(servers="127.0.0.1:1", seed=seed, rank=None, ranks=RANKS_MAX, elastic=True, batch=32)
+        self._config = TrainConfig(
+            servers="127.0.0.1:1", seed=seed, rank=None, ranks=RANKS_DEFAULT, elastic=True, batch=32
+        )
         self._network, self._data = self._config.build(), self._config.load()
         self._held_out = self._data.held_out_images()
         self.initial = self._network.initial(seed)

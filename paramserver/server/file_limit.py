@@ -46,6 +46,11 @@ def for_clients(connections_max: int) -> int:
     return min(connections_max, max(limit() - OWN, limit() // 4, 1))
 
 
+def for_lanes(streams_max: int) -> int:
+    """How many data connections can be served. Further streams use their client's gRPC connection."""
+    return min(streams_max, max(limit() // 2, 1))
+
+
 class OpenFiles:
     """`port`: where clients connect. `served`: connections on which a call is served now."""
 

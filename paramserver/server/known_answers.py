@@ -23,7 +23,7 @@ from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.norms import norm_of
 from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec, adagrad, adam, sgd
 from paramserver.wire.optimizers.interface import Update
-from paramserver.wire.spec import ModelSpec
+from paramserver.wire.spec import RANKS_DEFAULT, ModelSpec
 from paramserver.wire.tables.batches import merged, summed
 from paramserver.wire.tables.keys import distinct
 from paramserver.wire.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
@@ -41,13 +41,14 @@ UNFINISHED = "unfinished steps"
 LOCKS = "locks"
 STRIPES = "stripes"
 """A server that has it also stages and returns sums."""
+MANY_RANKS = "more than 64 ranks"
 ASYNCHRONOUS = ("asp", "ssp")
 SUMS_ANSWER = "b57621db716ba195e39e699a3d23002f"
 """Of the sum over ranks (`paramserver/wire/tree.py`)."""
 ELASTIC_ANSWER = "a1bc093bcad791dc105338323ae62703"
 """Of the same sum over those that are there."""
 KNOWN_COMMANDS = dict.fromkeys(
-    (PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, *ASYNCHRONOUS),
+    (PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, *ASYNCHRONOUS),
     "00000000000000000000000000000001",
 )
 """These compute nothing: that a server says this tells that it knows the commands, and of `PARTS` what they do to the
@@ -134,6 +135,7 @@ def needed(spec: ModelSpec) -> list[str]:
         [name for name in names if name not in KNOWN_TO_ALL]
         + [GROUPS] * bool(spec.param_groups)
         + [TABLES] * bool(spec.tables)
+        + [MANY_RANKS] * (spec.ranks > RANKS_DEFAULT)
     )
 
 

@@ -173,7 +173,7 @@ class Node:
         limits = replace(limits, connections_max=file_limit.for_clients(limits.connections_max))
         secure = sockets.accepted_lane if sockets.certificates is not None else None
         self._lane_listener = LaneListener(
-            lanes_max=limits.streams_max,
+            lanes_max=file_limit.for_lanes(limits.streams_max),
             stall_ms=limits.reader_timeout_ms,
             counters=self._counters,
             secure=secure if self._injection is None else self._injection.lanes.around(secure),

@@ -203,6 +203,7 @@ class _PushKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumT
     EMPTY: _PushKind.ValueType  # 3
     INITIAL: _PushKind.ValueType  # 4
     RELEASE: _PushKind.ValueType  # 5
+    REWIND: _PushKind.ValueType  # 6
 
 class PushKind(_PushKind, metaclass=_PushKindEnumTypeWrapper): ...
 
@@ -212,6 +213,7 @@ SKIP_STEP: PushKind.ValueType  # 2
 EMPTY: PushKind.ValueType  # 3
 INITIAL: PushKind.ValueType  # 4
 RELEASE: PushKind.ValueType  # 5
+REWIND: PushKind.ValueType  # 6
 global___PushKind = PushKind
 
 class _BlockStatus:
@@ -230,6 +232,7 @@ class _BlockStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     WAIT: _BlockStatus.ValueType  # 7
     SUMMED: _BlockStatus.ValueType  # 8
     RELEASED: _BlockStatus.ValueType  # 9
+    RESEND: _BlockStatus.ValueType  # 10
 
 class BlockStatus(_BlockStatus, metaclass=_BlockStatusEnumTypeWrapper): ...
 
@@ -243,6 +246,7 @@ NOT_NEWER: BlockStatus.ValueType  # 6
 WAIT: BlockStatus.ValueType  # 7
 SUMMED: BlockStatus.ValueType  # 8
 RELEASED: BlockStatus.ValueType  # 9
+RESEND: BlockStatus.ValueType  # 10
 global___BlockStatus = BlockStatus
 
 @typing.final
@@ -1983,6 +1987,7 @@ class PushHello(google.protobuf.message.Message):
     LANE_FIELD_NUMBER: builtins.int
     RESUMED_STEP_FIELD_NUMBER: builtins.int
     WANT_SUMS_FIELD_NUMBER: builtins.int
+    RESENDS_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2004,6 +2009,8 @@ class PushHello(google.protobuf.message.Message):
     """the step at which a restarted rank resumed"""
     want_sums: builtins.bool
     """SUMMED carries each sum, and acknowledgments carry what a local update needs"""
+    resends: builtins.bool
+    """the client answers RESEND with REWIND, so a new view need not end the stream"""
     def __init__(
         self,
         *,
@@ -2022,9 +2029,10 @@ class PushHello(google.protobuf.message.Message):
         lane: builtins.int = ...,
         resumed_step: builtins.int | None = ...,
         want_sums: builtins.bool = ...,
+        resends: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "resumed_step", b"resumed_step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "cluster", b"cluster", "generation", b"generation", "group", b"group", "initialization_epoch", b"initialization_epoch", "lane", b"lane", "lease_epoch", b"lease_epoch", "model", b"model", "placement_epoch", b"placement_epoch", "protocol", b"protocol", "rank", b"rank", "resumed_step", b"resumed_step", "view", b"view", "want_sums", b"want_sums", "want_weights", b"want_weights", "weights_codec", b"weights_codec"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "cluster", b"cluster", "generation", b"generation", "group", b"group", "initialization_epoch", b"initialization_epoch", "lane", b"lane", "lease_epoch", b"lease_epoch", "model", b"model", "placement_epoch", b"placement_epoch", "protocol", b"protocol", "rank", b"rank", "resends", b"resends", "resumed_step", b"resumed_step", "view", b"view", "want_sums", b"want_sums", "want_weights", b"want_weights", "weights_codec", b"weights_codec"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_resumed_step", b"_resumed_step"]) -> typing.Literal["resumed_step"] | None: ...
 
 global___PushHello = PushHello
@@ -2572,6 +2580,7 @@ class AddGathered(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     VALUE_FIELD_NUMBER: builtins.int
     ABSENT_FIELD_NUMBER: builtins.int
+    ABSENT_ABOVE_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     rank: builtins.int
@@ -2580,6 +2589,7 @@ class AddGathered(google.protobuf.message.Message):
     key: builtins.str
     value: builtins.bytes
     absent: builtins.int
+    absent_above: builtins.bytes
     def __init__(
         self,
         *,
@@ -2591,8 +2601,9 @@ class AddGathered(google.protobuf.message.Message):
         key: builtins.str = ...,
         value: builtins.bytes = ...,
         absent: builtins.int = ...,
+        absent_above: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["absent", b"absent", "generation", b"generation", "key", b"key", "lease_epoch", b"lease_epoch", "model", b"model", "position", b"position", "rank", b"rank", "value", b"value"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["absent", b"absent", "absent_above", b"absent_above", "generation", b"generation", "key", b"key", "lease_epoch", b"lease_epoch", "model", b"model", "position", b"position", "rank", b"rank", "value", b"value"]) -> None: ...
 
 global___AddGathered = AddGathered
 
@@ -2799,7 +2810,7 @@ global___GetStateRequest = GetStateRequest
 
 @typing.final
 class GetStateResponse(google.protobuf.message.Message):
-    """`record`: the newest one of that key and rank up to `step`. `index`: the same of every key and rank, without values."""
+    """`record`: the newest one of that key and rank up to `step`. `index`, if the key is empty: the same of every key and rank, without values."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

@@ -125,6 +125,8 @@ class ControlledSocket:
         path = self._path()
         self._window = Window(max(allowance, allowance * SEGMENTS_MIN * path.segment_bytes // LANE_BYTES))
         self._limited = False
+        self._sample: tuple[int, float] | None = None
+        """The bytes received and the time when the current measurement began."""
         self._uses_bbr = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"bbr")
         self._limit(path)
 
@@ -147,15 +149,21 @@ class ControlledSocket:
             self._limited = near
 
     def recv_into(self, buffer: memoryview, nbytes: int = 0, flags: int = 0) -> int:
-        """May return fewer bytes than `MSG_WAITALL` asks for."""
+        """May return fewer bytes than `MSG_WAITALL` asks for. On a non-blocking socket, a measurement of the rate
+        spans several calls."""
         if len(buffer) < SAMPLE_BYTES:
+            self._sample = None
             return self._connection.recv_into(buffer, nbytes, flags)
-        before, began_s = self._path().received_bytes, time.perf_counter()
-        count = self._connection.recv_into(buffer[: min(nbytes or len(buffer), self._window.sample_bytes)], 0, flags)
+        before, began_s = self._sample = self._sample or (self._path().received_bytes, time.perf_counter())
+        wanted = min(nbytes or len(buffer), self._window.sample_bytes)
+        count = self._connection.recv_into(buffer[:wanted], 0, flags)
         path = self._path()
         # What arrived, not what was read: bytes that had waited in the kernel would look like a very fast link.
-        if (arrived := path.received_bytes - before) >= SAMPLE_BYTES:
-            self._window.update(arrived / (time.perf_counter() - began_s), path.round_trip_s)
+        arrived = path.received_bytes - before
+        if count == wanted or arrived >= self._window.sample_bytes:
+            self._sample = None
+            if arrived >= SAMPLE_BYTES:
+                self._window.update(arrived / (time.perf_counter() - began_s), path.round_trip_s)
         self._limit(path)
         return count
 

@@ -55,6 +55,8 @@ class PushKind(IntEnum):
     INITIAL = 4
     RELEASE = 5
     """No contribution: the rank allows the held sums of the step to be applied (S15 held-sums)."""
+    REWIND = 6
+    """No contribution: the response to RESEND. The frames after it begin at the lowest unacknowledged block."""
 
 
 class BlockStatus(IntEnum):
@@ -72,6 +74,8 @@ class BlockStatus(IntEnum):
     answer follows later."""
     RELEASED = 9
     """The answer to RELEASE."""
+    RESEND = 10
+    """A new view dropped frames of this stream. The leader ignores further ones until it receives REWIND."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,6 +101,8 @@ class Hello:
     """The step at which a restarted rank resumed. It makes no `gather` call that precedes that step."""
     want_sums: bool = False
     """The rank updates its own copy of the model, so it needs each sum and the digest of each new version."""
+    resends: bool = False
+    """The rank responds to RESEND, so its stream can stay open for as long as its lease is unchanged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -438,6 +444,7 @@ def _hello_to_proto(hello: Hello) -> Any:
         lane=hello.lane,
         resumed_step=hello.resumed_step,
         want_sums=hello.want_sums,
+        resends=hello.resends,
     )
 
 
@@ -462,6 +469,7 @@ def _hello_from_proto(message: Any) -> Hello:
         lane=message.lane,
         resumed_step=message.resumed_step if message.HasField("resumed_step") else None,
         want_sums=message.want_sums,
+        resends=message.resends,
     )
 
 

@@ -31,7 +31,9 @@ KEY_BYTES = 16
 _HELLO, _WELCOME = b"PSLANE1>", b"PSLANE1<"
 HELLO_BYTES = len(_HELLO) + KEY_BYTES
 _PREFIX = struct.Struct("<2sHI")
+PREFIX_BYTES = _PREFIX.size
 _MAGIC = b"LF"
+STALLED, CUT_SHORT = "nothing more comes of a frame", "it ended within a frame"
 _EMPTY = memoryview(b"")
 END = b"", b""
 """The frame after the last block of a pull."""
@@ -134,6 +136,34 @@ def _timeval(ms: int) -> bytes:
     return struct.pack("@ll", ms // 1000, ms % 1000 * 1000)
 
 
+def framed(header: bytes, payload: memoryview | bytes) -> list[memoryview]:
+    """The buffers of a frame, for `sendmsg`."""
+    head = _PREFIX.pack(_MAGIC, len(header), len(payload)) + header
+    return [memoryview(head), memoryview(payload).cast("B")] if len(payload) else [memoryview(head)]
+
+
+def advance(parts: list[memoryview], sent: int) -> None:
+    """Remove the first `sent` bytes from the buffers."""
+    while parts and sent >= len(parts[0]):
+        sent -= len(parts.pop(0))
+    if sent:
+        parts[0] = parts[0][sent:]
+
+
+def buffers_for(prefix: bytearray) -> tuple[memoryview, memoryview]:
+    """Memory for the header and the payload that follow the prefix of a frame. Raises `LaneBroken`."""
+    magic, header_bytes, payload_bytes = _PREFIX.unpack(prefix)
+    if magic != _MAGIC:
+        raise LaneBroken("what came is no frame")
+    if header_bytes > HEADER_BYTES_MAX or payload_bytes > PAYLOAD_BYTES_MAX:
+        raise LaneBroken(
+            f"a header of {header_bytes} and a payload of {payload_bytes} bytes, "
+            f"expected at most {HEADER_BYTES_MAX} and {PAYLOAD_BYTES_MAX}"
+        )
+    # Unlike a bytearray, the payload is not filled with zeros first.
+    return memoryview(bytearray(header_bytes)), np.empty(payload_bytes, np.uint8).data if payload_bytes else _EMPTY
+
+
 class Lane:
     """One end. One thread may send and another receive; `end` may be called on any. With `stall_ms` a frame of which
     nothing more comes or goes for so long breaks it, and so does one that was sent and does not arrive."""
@@ -154,36 +184,26 @@ class Lane:
                 # long, so that a client that reads nothing is told why it is ended.
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 2 * stall_ms)
         self._connection = flow.controlled(connection, flow.LANE_BYTES)
+        self.stall_ms = stall_ms
         self._prefix = bytearray(_PREFIX.size)
+
+    @property
+    def connection(self) -> socket.socket:
+        """For a caller that polls the socket instead of calling `send` and `receive`."""
+        return self._connection
 
     def send(self, header: bytes, payload: memoryview | bytes) -> None:
         """Returns when the kernel has all of it. Raises `OSError`."""
-        head = _PREFIX.pack(_MAGIC, len(header), len(payload)) + header
-        parts = [memoryview(head), memoryview(payload).cast("B")] if len(payload) else [memoryview(head)]
+        parts = framed(header, payload)
         while parts:
-            sent = self._connection.sendmsg(parts)
-            while parts and sent >= len(parts[0]):
-                sent -= len(parts.pop(0))
-            if sent:
-                parts[0] = parts[0][sent:]
+            advance(parts, self._connection.sendmsg(parts))
 
     def receive(self) -> tuple[bytes, memoryview] | None:
         """Header and payload of the next frame; None when the other end sends no more. Raises `OSError`."""
         if not self._fill(memoryview(self._prefix), idle=True):
             return None
-        magic, header_bytes, payload_bytes = _PREFIX.unpack(self._prefix)
-        if magic != _MAGIC:
-            raise LaneBroken("what came is no frame")
-        if header_bytes > HEADER_BYTES_MAX or payload_bytes > PAYLOAD_BYTES_MAX:
-            raise LaneBroken(
-                f"a header of {header_bytes} and a payload of {payload_bytes} bytes, "
-                f"expected at most {HEADER_BYTES_MAX} and {PAYLOAD_BYTES_MAX}"
-            )
-        header = bytearray(header_bytes)
-        self._fill(memoryview(header))
-        if not payload_bytes:
-            return bytes(header), _EMPTY
-        payload = np.empty(payload_bytes, np.uint8).data  # not zeroed before, as a bytearray would be
+        header, payload = buffers_for(self._prefix)
+        self._fill(header)
         self._fill(payload)
         return bytes(header), payload.toreadonly()
 
@@ -196,11 +216,11 @@ class Lane:
             except BlockingIOError:
                 if idle and not at:
                     continue
-                raise LaneBroken("nothing more comes of a frame") from None
+                raise LaneBroken(STALLED) from None
             if not count:
                 if idle and not at:
                     return False
-                raise LaneBroken("it ended within a frame")
+                raise LaneBroken(CUT_SHORT)
             at += count
         return True
 

@@ -32,8 +32,10 @@ PARAMETERS_MAX = 2**36
 """A model; 256 GiB of fp32."""
 BLOCKS_MAX = 262_144
 """A model; 256 GiB in blocks of 1 MiB."""
-RANKS_MAX = 64
-"""A model: contributors are a 64-bit mask, and the memory of open sums grows with the ranks."""
+RANKS_MAX = 1024
+"""Per model. The memory of open sums grows with the ranks."""
+RANKS_DEFAULT = 64
+"""Of a model whose workers may join and leave. It is also the most that servers of earlier releases support."""
 PARAM_GROUPS_MAX = 1024
 """Per model. Every frame of a push carries the hyperparameters of all groups."""
 BLOCK_TENSORS_MAX = 1024

@@ -33,7 +33,7 @@ class Node:
     parent: int
 
 
-@lru_cache(maxsize=RANKS_MAX)
+@lru_cache(maxsize=64)
 def tree(ranks: int) -> tuple[Node, ...]:
     """The tree over that many ranks: nodes 0..ranks-1 are the leaves by rank, the last node is the root."""
     if not 1 <= ranks <= RANKS_MAX:

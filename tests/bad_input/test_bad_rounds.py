@@ -115,7 +115,7 @@ def test_a_model_of_steps_has_no_members_and_one_of_rounds_no_ranks(client: para
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: paramserver.rounds(min_workers=0), "min_workers 0; expected 1 to 64"),
+        (lambda: paramserver.rounds(min_workers=0), "min_workers 0; expected 1 to 1024"),
         (lambda: paramserver.rounds(grace=-1), "grace -1; expected 0 to 86400 seconds"),
         (lambda: paramserver.rounds(grace=float("nan")), "grace nan"),
         (lambda: paramserver.bsp(min_workers=2), "min_workers 2 without elastic"),

@@ -92,7 +92,7 @@ def test_none_or_too_many_tensors_or_the_same_twice() -> None:
     assert refused(message(tensors=[one, one])).field == "tensors[1].name"
 
 
-@pytest.mark.parametrize("ranks", [0, 65, 2**32 - 1])
+@pytest.mark.parametrize("ranks", [0, 1025, 2**32 - 1])
 def test_ranks(ranks: int) -> None:
     assert refused(message(ranks=ranks)).field == "ranks"
 

@@ -214,7 +214,7 @@ def test_impossible_tensors(anna: Client, shape: list[int], dtype: int) -> None:
     ("field", "value"),
     [
         ("ranks", 0),
-        ("ranks", 65),
+        ("ranks", 1025),
         ("block_bytes", 100),
         ("block_bytes", 2**31),
         ("reduction", 9),
@@ -230,7 +230,7 @@ def test_impossible_models(anna: Client, field: str, value: int) -> None:
 
 
 def test_all_problems_of_a_spec_are_named_at_once(anna: Client) -> None:
-    wanted = spec("a/b", ranks=65)
+    wanted = spec("a/b", ranks=1025)
     wanted.optimizer.sgd.learning_rate = float("nan")
     error = refused(lambda: anna.create(wanted))
     assert all(field in error.details() for field in ("name", "ranks", "learning_rate"))

@@ -13,4 +13,4 @@ CAUGHT_BY = [
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     newest = RankValues.newest
-    monkeypatch.setattr(RankValues, "newest", lambda self, step: newest(self, step - 1))
+    monkeypatch.setattr(RankValues, "newest", lambda self, key, rank, step: newest(self, key, rank, step - 1))

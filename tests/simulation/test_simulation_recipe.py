@@ -36,7 +36,7 @@ def test_a_held_step_is_applied_only_after_it_is_submitted() -> None:
 
 
 def test_a_leader_killed_between_sum_and_apply_loses_nothing() -> None:
-    run(22, LEADER_KILLED)
+    run(4, LEADER_KILLED)
 
 
 @pytest.mark.parametrize(("seed", "case"), [(9, OTHER_GRADIENTS), (91, OTHER_RANKS)], ids=["restart", "elastic"])
@@ -49,7 +49,7 @@ def test_a_leader_killed_between_staging_and_release_loses_nothing() -> None:
 
 
 def test_staged_sums_survive_snapshots() -> None:
-    run(5, "snapshots restored with staged sums")
+    run(18, "snapshots restored with staged sums")
 
 
 def test_a_rank_with_local_updates_follows_a_sum_that_was_computed_again() -> None:
@@ -65,7 +65,7 @@ def test_a_gather_is_the_same_for_a_rank_that_repeats_it() -> None:
 
 
 def test_rank_values_survive_snapshots() -> None:
-    run(5, "snapshots restored with records", "snapshots restored with gathers")
+    run(30, "snapshots restored with records", "snapshots restored with gathers")
 
 
 def test_a_rank_that_restarts_past_one_gather_into_the_next_blocks_neither() -> None:

@@ -21,13 +21,16 @@ from paramserver.worker.errors import (
     RankTaken,
     ResourceExhausted,
 )
-from paramserver.worker.transport.retry import Backoff, BackoffOptions
+from paramserver.worker.transport.retry import JITTER, Backoff, BackoffOptions
 
 RENEWALS_A_LEASE = 4
 """A renewal is sent each quarter of a lease, so three in a row may be lost."""
 RENEW_MS_MAX = 10_000
 BACKOFF = BackoffOptions(first_ms=50, most_ms=1000)
 CLAIMS_MAX = 100
+CLAIMS_IN_ORDER = 4
+"""A worker first tries the lowest free rank this often, so that a few workers get consecutive ranks. After that it
+chooses randomly among ever more ranks. Otherwise, n workers that start together would need n * n / 2 claims."""
 
 T = TypeVar("T")
 
@@ -37,7 +40,7 @@ async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[
     to its own. Raises ResourceExhausted when there is none.
 
     The servers let a session take over its own rank, so calls of one client must avoid each other's choices."""
-    for _ in range(CLAIMS_MAX):
+    for attempt in range(1, CLAIMS_MAX + 1):
         async with catalogue.choosing_rank:
             chosen = set(catalogue.chosen_ranks)  # The description may not yet show these as held.
             described = await catalogue.describe_again(model)
@@ -47,7 +50,9 @@ async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[
                 f"model {model.spec.name!r} has {len(described.ranks)} workers, which is its maximum",
                 "a rank becomes free when its worker leaves or its lease expires",
             )
-        rank = min(free, key=lambda one: one.lease_epoch).rank
+        free.sort(key=lambda one: one.lease_epoch)
+        unused = [one for one in free if not one.lease_epoch]
+        rank = JITTER.choice((unused or free)[: 16 ** max(0, attempt - CLAIMS_IN_ORDER)]).rank
         catalogue.chosen_ranks.add((model.model, rank))
         try:
             return await claim(rank)

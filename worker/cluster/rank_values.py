@@ -7,6 +7,7 @@ from typing import Any
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.listing import listed
 from paramserver.wire.records import Record
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
@@ -35,7 +36,7 @@ class RankValues:
 
     def why(self) -> str:
         """What the call in progress waits for."""
-        missing = ", ".join(map(str, self._missing))
+        missing = listed(self._missing, ", ")
         return self._calls.problem or (missing and f"no value from rank {missing}, which must make the same call")
 
     async def gather(self, lease: RankLease, position: int, key: str, value: bytes) -> dict[int, bytes]:
@@ -55,7 +56,8 @@ class RankValues:
         await self._as_rank(lease, Method.PUT_STATE, request, request.put)
 
     async def get(self, step: int, key: str = "", rank: int = 0) -> tuple[Record | None, list[Record]]:
-        """The newest record of that key and rank up to `step`, and the same of every key and rank without values."""
+        """The newest record of that key and rank up to `step`. Without a key: the same of every key and rank, without
+        values."""
         request = pb.GetStateRequest(**self._address, **self._target, key=key, rank=rank, step=step)
         answer = await self._as_rank(None, Method.GET_STATE, request, None)
         record = Record.from_proto(answer.record) if answer.HasField("record") else None

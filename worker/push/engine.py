@@ -401,6 +401,7 @@ class Engine:
             weights_codec=self.step_codec,
             want_sums=self._copy is not None,
             resumed_step=self._resumed_step,
+            resends=True,
         )
 
     def group_complete(self, group: int) -> None:

@@ -100,7 +100,7 @@ class GroupStep:
     # --- sending
 
     def rewind(self) -> None:
-        """For a new stream: begin again at the lowest unacknowledged block."""
+        """For a new stream, or after RESEND: begin again at the lowest unacknowledged block."""
         self._cursor, self._released = 0, None
 
     @property

@@ -15,7 +15,7 @@ from collections.abc import Awaitable
 from typing import Protocol
 
 from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import Hello, PushFrame
+from paramserver.wire.frames import BlockStatus, Hello, PushFrame, PushKind
 from paramserver.worker.cluster.routing import Route, Routes
 from paramserver.worker.errors import FailedPrecondition, ParameterServerError, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
@@ -84,6 +84,8 @@ class GroupPusher:
         self._wake = asyncio.Event()
         self._reopen = asyncio.Event()
         self._paused = False
+        self._resend = False
+        """The leader of the open stream has asked for the unacknowledged blocks again."""
         self._answering: Route | None = None
         self._problem = ""
         self._full = False
@@ -198,6 +200,7 @@ class GroupPusher:
     async def _stream(self, route: Route, hello: Hello) -> None:
         """One stream, from hello to its end. Returns when the group has another leader or the hello has changed."""
         stream = self._network.push(route.address, self._method)
+        self._resend = False
         reading = asyncio.create_task(self._read(stream, route, hello))
         writing = asyncio.create_task(self._write(stream, hello))
         leaving = [
@@ -229,6 +232,10 @@ class GroupPusher:
             await stream.send(PushFrame(hello=hello))
             while True:
                 self._wake.clear()
+                if self._resend:
+                    self._resend, begun = False, None
+                    await stream.send(PushFrame(kind=PushKind.REWIND))
+                    continue
                 step = self._step
                 if step is not None and not self._paused:
                     if step is not begun:
@@ -256,6 +263,10 @@ class GroupPusher:
                     self.holds = True
                     if self._step is not None and self._step.release_due:
                         self._wake.set()
+            if frame.status is BlockStatus.RESEND:
+                self._resend = True
+                self._wake.set()
+                continue
             if frame.warnings:
                 self._routes.warnings.report(frame.warnings)
             step = self._step

@@ -12,7 +12,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape
 
 PORT = 7101
-RANKS_MAX = 64
+RANKS_MAX = 1024
 SECRET = "PARAMSERVER_SECRET"
 SECRET_BYTES_MIN, SECRET_BYTES_MAX = 16, 4096
 _MAKE_SECRET = "create one with: (umask 077; openssl rand -hex 32 > secret)"

@@ -199,6 +199,7 @@ class DataService:
                 stream,
                 outbox,
                 load,
+                threads=self._lanes.threads,
                 post=self._post,
                 stalled=lambda: self._busy.not_reading(self._limits.reader_timeout_ms),
             ).serve()
@@ -290,7 +291,7 @@ class DataService:
                 outbox.written()
             if outbox.refusal is not None:
                 raise self._complete(outbox.refusal)
-            if outbox.finished and outbox.unanswered <= 0:
+            if outbox.complete:
                 return
             outbox.changed.clear()
             await outbox.changed.wait()

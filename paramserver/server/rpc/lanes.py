@@ -1,10 +1,10 @@
 """Accepts lanes from clients, and runs push streams on them.
 
-Owns the listening socket, the keys that were offered and not yet used, and two threads for each lane: one receives
-frames, one writes replies. Invariants: a connection becomes a lane only with a key that an authenticated call was
-given, once and in time; any other connection is closed and counted, and delays nobody; a host that opens many loses its
-own first; the event loop handles references to frames and never copies their bytes; at most AHEAD frames of a lane are
-received and not admitted, and `Outbox` bounds its replies.
+Owns the listening socket, the keys that were offered and not yet used, and the threads that serve the lanes.
+Invariants: a connection becomes a lane only with a key that an authenticated call was given, once and in time; any
+other connection is closed and counted, and delays nobody; a host that opens many loses its own first; the event loop
+handles references to frames and never copies their bytes; few frames of a lane are received and not admitted
+(`lane_threads.py`), and `Outbox` bounds its replies.
 Must not know: sums, versions, gRPC.
 """
 
@@ -15,7 +15,6 @@ import contextlib
 import logging
 import secrets
 import socket
-import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -26,6 +25,7 @@ from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.consensus.transport.addresses import listening, places
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
+from paramserver.server.rpc.lane_threads import Callbacks, LaneThreadPool
 from paramserver.server.rpc.outbox import Outbox
 from paramserver.server.shard.streams import ArrivedFrames, Stream
 from paramserver.wire import lanes
@@ -41,8 +41,6 @@ KEY_LIFE_S = 5.0
 UNKNOWN_MAX = 32
 """Connections that have not sent a key yet. One more closes the oldest of the host that has the most."""
 BACKLOG = 128
-AHEAD = 2
-"""Frames of a lane that were received and not admitted: while one waits, the next is received."""
 ACCEPT_PAUSE_S = 1.0
 """After a failed accept (no descriptor left)."""
 
@@ -88,6 +86,7 @@ class LaneListener:
         self._pause: asyncio.TimerHandle | None = None
         self.open = 0
         """Lanes that are in use."""
+        self.threads = LaneThreadPool()
 
     def listen(self, address: str) -> None:
         """Take connections at host:port. Raises `OSError`."""
@@ -96,6 +95,7 @@ class LaneListener:
         self._accept_again()
 
     def close(self) -> None:
+        self.threads.close()
         if self._pause is not None:
             self._pause.cancel()
         for task in self._securing:
@@ -231,6 +231,7 @@ class PushLane:
         outbox: Outbox,
         load: StreamLoad,
         *,
+        threads: LaneThreadPool,
         post: PostLetter,
         stalled: Callable[[], Refusal],
     ) -> None:
@@ -243,15 +244,14 @@ class PushLane:
         self._pressed = False
         """Whether the event loop is to be woken for each reply that was written. Otherwise it counts them when it has
         something else to do."""
-        self._ahead = threading.Semaphore(AHEAD)
+        self._threads = threads.carrier(lane, Callbacks(received=self._received, sent=self._sent, ended=self._ended))
         self._arrived = ArrivedFrames(
             stream,
             may=lambda: not self._closed and outbox.room.is_set(),
             offered=self._offered,
-            admitted=self._ahead.release,
+            admitted=self._threads.taken,
         )
         self._over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._threads = lanes.LaneThreads(lane, received=self._received, sent=self._sent, ended=self._ended)
 
     async def serve(self) -> None:
         """Run until the client ends the stream, or the leader does, and then `outbox.refusal` is set."""
@@ -264,7 +264,6 @@ class PushLane:
             self._closed = True
             self._outbox.listener = None
             self._threads.close()
-            self._ahead.release()
 
     # --- on the event loop
 
@@ -273,7 +272,7 @@ class PushLane:
         self._pressed = self._outbox.pressed
         while (reply := self._outbox.take()) is not None:
             self._threads.send(block_header(reply), reply.payload)
-        done = self._outbox.refusal is not None or (self._outbox.finished and self._outbox.unanswered <= 0)
+        done = self._outbox.refusal is not None or self._outbox.complete
         if done and self._outbox.next() is None:
             self._lane.finish()
             self._end()
@@ -311,11 +310,6 @@ class PushLane:
         frame = join_push(header, payload)
         if frame.hello is not None:
             raise invalid("hello", "none on a lane: the call that offered it had one", "another one")
-        self._ahead.acquire()
-        if self._closed:
-            # Nobody admits frames any more, and those that the kernel still has come all the same.
-            self._ahead.release()
-            return
         self._tell(partial(self._arrived.add, frame))
 
     def _ended(self, problem: Exception | None) -> None:

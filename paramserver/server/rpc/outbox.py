@@ -30,6 +30,8 @@ class Outbox:
         """Frames offered and not replied to."""
         self.finished = False
         """The client has sent its last frame."""
+        self._rewound = False
+        """The leader has dropped frames without a reply, so `unanswered` is too high."""
         self.bare = 0
         """Replies that went without their weights."""
         self.changed = asyncio.Event()
@@ -44,7 +46,13 @@ class Outbox:
         """Each with whether its weights are counted."""
         self._taken = 0
 
+    @property
+    def complete(self) -> bool:
+        """Whether the client has sent its last frame, and no more replies are expected."""
+        return self.finished and (self.unanswered <= 0 or self._rewound)
+
     def reply(self, frame: BlockFrame) -> None:
+        self._rewound |= frame.status is BlockStatus.RESEND
         if frame.status not in (BlockStatus.STREAM_OPEN, BlockStatus.SUMMED):
             self.unanswered -= 1
         # A sum cannot be pulled, and its leader holds it anyway. REPLIES_MAX limits how many wait.

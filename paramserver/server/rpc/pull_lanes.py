@@ -15,6 +15,7 @@ from types import TracebackType
 
 from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.server.rpc.calls import Context
+from paramserver.server.rpc.lane_threads import Callbacks, LaneThreadPool
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import lanes
@@ -26,17 +27,18 @@ SHARE = 4
 
 
 class PullLane:
-    """Used on the event loop; each has two threads. `post`: runs a function there. `ended`: told when no more can be
-    sent."""
+    """Used on the event loop. `post`: runs a function there. `ended`: told when no more can be sent."""
 
-    def __init__(self, lane: lanes.Lane, key: bytes, post: PostLetter, ended: Callable[[PullLane], None]) -> None:
+    def __init__(
+        self, lane: lanes.Lane, key: bytes, threads: LaneThreadPool, post: PostLetter, ended: Callable[[PullLane], None]
+    ) -> None:
         self.key = key
         self._post = post
         self._told = ended
         self._problem: Exception | None = None
         self._over = False
         self._written = asyncio.Event()
-        self._threads = lanes.LaneThreads(lane, received=_nothing_comes, sent=self._sent, ended=self._ended)
+        self._threads = threads.carrier(lane, Callbacks(received=_nothing_comes, sent=self._sent, ended=self._ended))
         self._threads.start()
 
     async def write(self, frame: BlockFrame) -> None:
@@ -119,7 +121,7 @@ class PullLanes:
             raise Refusal(Reason.NOT_READY, refusal.message) from None  # another replica may be reached
         finally:
             self._listener.withdraw(offer)
-        lane = PullLane(opened, offer.key, self._post, self._ended)
+        lane = PullLane(opened, offer.key, self._listener.threads, self._post, self._ended)
         self._open.add(lane)
         self._listener.open += 1
         return lane

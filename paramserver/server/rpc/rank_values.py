@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 
 from paramserver.consensus.core.interface import GroupId, NodeId
@@ -20,6 +19,7 @@ from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.shard.commands import Small, encode
 from paramserver.server.shard.leader import ShardLeader
+from paramserver.server.shard.masks import ranks_in
 from paramserver.server.shard.rank_values import AddGathered, PutState, order_of
 from paramserver.server.shard.results import Answer, RejectReason
 from paramserver.v1 import paramserver_pb2 as pb
@@ -51,32 +51,28 @@ class RankValuesService:
         self._lacking = lacking
 
     async def gather(self, request: pb.GatherRequest, context: Context) -> pb.GatherResponse:
-        command: AddGathered = replace(read(AddGathered, request.add), absent=0)
+        command: AddGathered = read(AddGathered, request.add)
         _check_step(command.position)
         leader = self._leader_for(request.cluster, request.group, command.model)
         deadline = asyncio.get_running_loop().time() + min(request.wait_ms, WAIT_MS_MAX) / 1000
         changed = asyncio.Event()
-        leader.value_waiters[changed.set] = None
-        try:
+        with leader.gathers.waiting(command, changed.set):
             while True:
                 changed.clear()
                 aggregator = leader.serving(command.model, command.generation)
                 gather = aggregator.shard.values.gathered.get((command.position, command.key))
                 if gather is not None and gather.complete:
                     return pb.GatherResponse(gathered=gather.to_proto())
-                absent = aggregator.past(order_of(command.position, command.key))
-                present = {} if gather is None else gather.values
-                missing = [rank for rank in aggregator.info.members if rank not in present and not absent >> rank & 1]
-                if command.rank not in present or not missing:
-                    await self._commit(leader, replace(command, absent=absent))
+                missing = aggregator.missing_in(command.position, command.key)
+                if gather is None or command.rank not in gather.values or not missing:
+                    absent = aggregator.past(order_of(command.position, command.key))
+                    await self._commit(leader, command.with_absent(absent))
                     continue
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
                         await changed.wait()
                         continue
-                return pb.GatherResponse(missing=missing)
-        finally:
-            del leader.value_waiters[changed.set]
+                return pb.GatherResponse(missing=ranks_in(aggregator.missing_in(command.position, command.key)))
 
     async def put_state(self, request: pb.PutStateRequest, context: Context) -> pb.PutStateResponse:
         command: PutState = read(PutState, request.put)
@@ -90,9 +86,9 @@ class RankValuesService:
         # A leader that serves has applied every record that was ever acknowledged.
         if not await result_of(leader.confirm):
             raise leader.not_leader()
-        newest = leader.serving(request.model, request.generation).shard.values.newest(request.step)
-        record = newest.get((request.key, request.rank))
-        index = [replace(one, value=b"").to_proto() for one in newest.values()]
+        values = leader.serving(request.model, request.generation).shard.values
+        record = values.newest(request.key, request.rank, request.step)
+        index = [] if request.key else [one.to_proto() for one in values.index(request.step)]
         return pb.GetStateResponse(record=None if record is None else record.to_proto(), index=index)
 
     async def _commit(self, leader: ShardLeader, command: AddGathered | PutState) -> None:

@@ -12,15 +12,19 @@ and apply decides which counts. Must not know: leadership (`leader.py` drops and
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Protocol
 
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.server.shard.encodings import EncodedBlock
+from paramserver.server.shard.gathers import Passed
 from paramserver.server.shard.kinds import sum_of
+from paramserver.server.shard.masks import mask_of
 from paramserver.server.shard.open_sum import Complete, SumFailure, Summed
 from paramserver.server.shard.proposer import Proposer
+from paramserver.server.shard.rank_values import order_of
 from paramserver.server.shard.releases import Releases
 from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, Updated
 from paramserver.server.shard.rounds import Round
@@ -30,7 +34,7 @@ from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.streams import PushStream, StreamState
 from paramserver.wire.codecs import Codec
 from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
-from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus, Hello, PushFrame, PushKind
 from paramserver.wire.plan import decode_plan, disagreement
 from paramserver.wire.spec import Mode
 
@@ -75,22 +79,30 @@ class GradientAggregator:
         """Rounds whose command apply refused because of a hold."""
         self._releases = Releases()
         self._released = ReleasedSums(shard.info.create, leader, self._refused)
-        self._passed: dict[int, tuple[int, int]] = {}
-        """By rank: its pushes show that it will join no gather before this one (`rank_values.order_of`)."""
+        self._passed = Passed()
+        self._codecs: Counter[Codec] = Counter()
+        """How many of `streams` want their weights in each codec."""
         self.streams: dict[int, PushStream] = {}
         """The newest stream of each rank."""
         self.resync()
 
     def resync(self) -> None:
         """Drop every round, and take versions and view from the state machine, which may be ahead of the reports."""
-        self.info = self.shard.info
-        for index, block in enumerate(self.shard.published):
-            self._versions[index] = max(self._versions[index], block.version)
+        self._catch_up(self.shard.info)
         self.drop()
 
+    def _catch_up(self, info: ShardInfo) -> None:
+        self.info = info
+        for index, block in enumerate(self.shard.published):
+            self._versions[index] = max(self._versions[index], block.version)
+
     def drop(self) -> None:
-        """Forget every open round, because leadership or the view changed. The window starts again at the lowest block
-        not yet applied."""
+        """Forget every open round and release, because the streams end."""
+        self._releases.clear()
+        self._drop_rounds()
+
+    def _drop_rounds(self) -> None:
+        """The window starts again at the lowest block not yet applied."""
         for round_ in self._rounds:
             if round_ is not None:
                 if not round_.proposed or round_.summed is not None:
@@ -98,7 +110,6 @@ class GradientAggregator:
                 self._kill(round_)
         self._retry.clear()
         self._held.clear()
-        self._releases.clear()
         self._released.clear()
         self._rewind()
 
@@ -113,9 +124,10 @@ class GradientAggregator:
         older = self.streams.get(stream.rank)
         self.streams[stream.rank] = stream
         if older is not None:
+            self._want(older, -1)
             self._leader.end(older, Refusal(Reason.SUPERSEDED, "a newer stream of this rank was opened"))
         stream.state = StreamState.OPEN
-        self._want()
+        self._want(stream, 1)
         lowest = min(self._versions)
         hello = self._frame(self.info.block_at(0), lowest, lowest, BlockStatus.STREAM_OPEN)
         self._leader.effects.post(stream.sink.reply, replace(hello, holds=True, returns_sums=True))
@@ -124,7 +136,7 @@ class GradientAggregator:
     def leave(self, stream: PushStream) -> None:
         if self.streams.get(stream.rank) is stream:
             del self.streams[stream.rank]
-            self._want()
+            self._want(stream, -1)
             self._drop_incomplete()
 
     def _drop_incomplete(self) -> None:
@@ -135,21 +147,26 @@ class GradientAggregator:
         for round_ in self._rounds:
             if round_ is None or (round_.proposed and round_.summed is None):
                 continue
-            if round_.contributors != self._all_ranks or self._releases.awaited(round_.step, round_.holders):
+            if round_.contributors != self._all_ranks or self._releases.missing(round_.step, round_.holders):
                 self._leader.count("sums_dropped")
                 self._kill(round_)
         self._rewind()
 
-    def _want(self) -> None:
+    def _want(self, stream: PushStream, change: int) -> None:
         """Tell apply in which codecs the open streams want their weights."""
-        codecs = {stream.hello.weights_codec for stream in self.streams.values() if stream.hello.want_weights}
-        self.shard.wanted = frozenset(codecs - {Codec.FP32})
+        if stream.hello.want_weights and stream.hello.weights_codec is not Codec.FP32:
+            self._codecs[stream.hello.weights_codec] += change
+            self.shard.wanted = frozenset(+self._codecs)
 
     def try_held(self, stream: PushStream, *, confirmed: bool = False) -> None:
         """Take, answer or refuse the frame that the stream holds, if there is one and its turn has come."""
         if stream.held is None or stream.state is not StreamState.OPEN:
             return
         frame, admitted = stream.held
+        if stream.rewinding:
+            stream.held, stream.rewinding = None, frame.kind is not PushKind.REWIND
+            self._leader.effects.post(admitted)
+            return
         try:
             if frame.more:
                 self._checked(frame)
@@ -215,6 +232,10 @@ class GradientAggregator:
                 round_.waiting[stream] = wants
                 self._report_sum(round_, [stream])
             elif round_ is not None and round_.contributors and round_.plan != frame.plan:
+                if round_.carried and all(outlives_views(one.hello, self.info) for one in self.streams.values()):
+                    # The other plan may be that of a job that has died. Only ranks that send it again are in conflict.
+                    self._start_over(self.info, self._all_ranks)
+                    return False
                 other = round_.contributors.bit_length() - 1
                 raise disagreement(self.info.create.spec, step, {other: round_.plan, stream.rank: frame.plan})
             elif (skipped := self._first_skipped(stream, step, index)) is not None:
@@ -229,7 +250,7 @@ class GradientAggregator:
             # sums back, and unless it tracks its state, it may have restarted past such a gather.
             exact = frame.hold and bool(decode_plan(frame.plan, self.info.create.spec).tracked)
             resumed = step == stream.hello.resumed_step and not exact
-            self._passed[stream.rank] = (step + 1, 0) if resumed else (step, step)
+            self._passed.note(stream.rank, (step + 1, 0) if resumed else (step, step))
             self._leader.values_changed()
         return True
 
@@ -243,11 +264,18 @@ class GradientAggregator:
         """The ranks that will never join that gather, as a bit mask (S18 gathers-are-final)."""
         if self.info.create.spec.mode is Mode.ELASTIC and order[0] < self._versions[0]:
             return self._all_ranks  # training has continued without the rank that asks
-        ranks = {rank for rank, passed in self._passed.items() if order < passed}
+        ranks = self._passed.beyond(order)
         for later in self.shard.values.gathered.values():
             if not later.complete and order < later.order:
-                ranks.update(rank for rank in later.values if self._may_skip_gathers(rank, later.position))
-        return sum(1 << rank for rank in ranks)
+                ranks |= mask_of(rank for rank in later.values if self._may_skip_gathers(rank, later.position))
+        return ranks
+
+    def missing_in(self, position: int, key: str) -> int:
+        """The ranks that the gather waits for, as a bit mask."""
+        gather = self.shard.values.gathered.get((position, key))
+        if gather is not None and gather.complete:
+            return 0
+        return self._all_ranks & ~(0 if gather is None else gather.ranks) & ~self.past(order_of(position, key))
 
     def _release(self, stream: PushStream, frame: PushFrame) -> bool:
         """Record that the rank has released the step, and propose the sums that waited only for that."""
@@ -255,7 +283,7 @@ class GradientAggregator:
             return False
         # A norm of another view was computed from other sums. The rank sends a new one when it has seen this view's.
         if frame.view in (0, self.info.view.number):
-            self._releases.add(stream.rank, frame.step, frame.norm)
+            self._releases.add(stream.rank, frame.step, frame.norm, of_view=bool(frame.view))
             for round_ in self._rounds:
                 if round_ is not None:
                     self._propose_if_released(round_)
@@ -271,8 +299,8 @@ class GradientAggregator:
             raise invalid("hello", "one, as the first frame", "another one")
         if index is None:
             raise info.not_here("block", frame.block)
-        if frame.kind is PushKind.INITIAL:
-            raise invalid("kind", "GRADIENT, SKIP_STEP or EMPTY", "INITIAL")
+        if frame.kind in (PushKind.INITIAL, PushKind.REWIND):
+            raise invalid("kind", "GRADIENT, SKIP_STEP or EMPTY", frame.kind.name)
         decode_plan(frame.plan, info.create.spec)
         if frame.absent >> len(info.layout.tensors_in(frame.block)):
             raise invalid("absent", "one bit per tensor of the block", f"{frame.absent.bit_length()} bits")
@@ -395,10 +423,10 @@ class GradientAggregator:
             self._propose(round_, round_.complete)
 
     def _propose_if_released(self, round_: Round) -> None:
-        if round_.summed is None or self._releases.awaited(round_.step, round_.holders):
+        if round_.summed is None or self._releases.missing(round_.step, round_.holders):
             return
         summed, round_.summed = round_.summed, None
-        round_.norm = self._releases.norm(round_.holders) if round_.clips else NO_NORM
+        round_.norm = self._releases.norm(round_.step) if round_.clips else NO_NORM
         if not round_.staged:
             round_.complete = summed.complete(round_.norm)
         self._propose_update(round_)
@@ -470,7 +498,7 @@ class GradientAggregator:
         call to this leader is waiting for a gather."""
         gathers = self.shard.values.gathered.values() if gathering else ()
         for gather in sorted((one for one in gathers if not one.complete), key=lambda one: one.order):
-            if missing := self._all_ranks & ~gather.ranks & ~self.past(gather.order):
+            if missing := self.missing_in(gather.position, gather.key):
                 return gather.position, f"gather {gather.key}", missing
         rounds = sorted(filter(None, self._rounds), key=lambda one: (one.step, one.summed is not None, one.index))
         for one in rounds:
@@ -547,9 +575,45 @@ class GradientAggregator:
             self.end_all(Refusal(Reason.INTERNAL, result.message))
 
     def changed(self) -> None:
-        """The shard was opened or has another view: drop everything, and end all streams (S8 views)."""
-        self.resync()
-        self.end_all(view_changed(self.info.view.number))
+        """The shard was opened or has another view (S8 views). Streams stay open if their lease is unchanged."""
+        info, epochs = self.shard.info, self.info.view.lease_epochs
+        changed = mask_of(rank for rank, epoch in enumerate(info.view.lease_epochs) if epoch != epochs[rank])
+        self._releases.view_changed(changed)
+        staying = mask_of(rank for rank, one in self.streams.items() if outlives_views(one.hello, info)) & ~changed
+        if self._sums_carry_over(staying):
+            self.info = info
+            for round_ in filter(None, self._rounds):
+                round_.view, round_.sum.info, round_.carried = info.view.number, info, True
+        else:
+            self._start_over(info, staying)
+        for stream in [one for rank, one in self.streams.items() if not staying >> rank & 1]:
+            self._leader.end(stream, view_changed(info.view.number))
+
+    def _sums_carry_over(self, staying: int) -> bool:
+        """Whether the open sums are also valid in the next view: it has the same ranks, and only those in the bit mask
+        `staying` have contributed. No sum may be complete, because its command and norm name the old view."""
+        rounds = filter(None, self._rounds)
+        return self.info.create.spec.mode is Mode.FIXED and not any(
+            (one.contributors | one.holders) & ~staying or one.contributors == self._all_ranks for one in rounds
+        )
+
+    def _start_over(self, info: ShardInfo, staying: int) -> None:
+        """Drop all sums, and ask the ranks in the bit mask `staying` for the frames that they have lost."""
+        lost = self._enter_view(info)
+        resend = self._frame(info.block_at(0), 0, 0, BlockStatus.RESEND)
+        for rank, stream in self.streams.items():
+            if stream in lost and staying >> rank & 1:
+                self._leader.count("streams_rewound")
+                stream.expect_rewind()
+                self._leader.effects.post(stream.sink.reply, resend)
+        self._leader.effects.post(self.try_all_held)
+
+    def _enter_view(self, info: ShardInfo) -> set[PushStream]:
+        """Drop the contributions of the old view. Returns the streams that wait for them."""
+        lost = {stream for round_ in filter(None, self._rounds) for stream in round_.waiting}
+        self._catch_up(info)
+        self._drop_rounds()
+        return lost
 
     def steps_changed(self) -> None:
         """A hold began or ended: propose again what was refused because of it, and look at the held frames again."""
@@ -674,6 +738,11 @@ class GradientAggregator:
             received=str(frame.block),
             hint="every rank sends the blocks of a step in ascending order",
         )
+
+
+def outlives_views(hello: Hello, info: ShardInfo) -> bool:
+    """Whether the stream is valid in every view that has its lease. A roster is for one round (E2 roster-first)."""
+    return hello.resends and info.create.spec.mode is not Mode.ROUNDS
 
 
 def view_changed(number: int) -> Refusal:

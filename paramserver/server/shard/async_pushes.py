@@ -69,6 +69,21 @@ class AsyncPushes(GradientAggregator):
         self._unlogged.clear()
         self._alone.clear()
 
+    def _enter_view(self, info: ShardInfo) -> set[PushStream]:
+        """A push that is applied need not be sent again, even if it still waits for slower ranks."""
+        published, waiters = self.shard.published, dict(self._waiters)
+        lost = {
+            waiter.stream
+            for index, by_rank in waiters.items()
+            for rank, waiter in by_rank.items()
+            if published[index].clocks[rank] <= waiter.step
+        }
+        self._catch_up(info)
+        self.drop()
+        for index, by_rank in waiters.items():
+            self._waiters[index] = {rank: waiter for rank, waiter in by_rank.items() if waiter.stream not in lost}
+        return lost
+
     def drained(self) -> bool:
         encoded = all(push.encoded for pushes in self._pushes.values() for push in pushes.values())
         return encoded and not self._unlogged
@@ -208,13 +223,14 @@ class AsyncPushes(GradientAggregator):
 
     def _acknowledge(self, index: int) -> None:
         waiters, now = self._waiters.get(index), self.shard.published[index]
+        slowest = min(now.clocks)
         for rank, waiter in tuple(waiters.items()) if waiters else ():
-            if self._is_due(rank, waiter.step, now.clocks):
+            if self._is_due(waiter.step, now.clocks[rank], slowest):
                 del self._waiters[index][rank]
                 self._respond(index, waiter, now)
 
-    def _is_due(self, rank: int, step: int, now: clocks.Clocks) -> bool:
-        return now[rank] > step and min(now) >= clocks.floor(self.info.create.spec, step + 1)
+    def _is_due(self, step: int, clock: int, slowest: int) -> bool:
+        return clock > step and slowest >= clocks.floor(self.info.create.spec, step + 1)
 
     def _respond(self, index: int, waiter: _Waiter, now: Published) -> None:
         block, stream, encodings = self.info.block_at(index), waiter.stream, now.encodings

@@ -6,7 +6,8 @@ in the model's codec for the log, initial values are always fp32:
 
     0 u8 kind   1 u8 format   2 u8 what (gradient, skip, empty)   3 u8 codec   4 u32 flags (bit 0: learning rate given)
     8 u64 model   16 u32 generation   20 u32 block   24 u64 step   32 u64 view   40 u64 initialization epoch
-    48 u64 contributors (bit r: rank r)   56 u32 count   60 u32 elements   64 f32 learning rate   68 zeros   128 values
+    48 u64 contributors (bit r: rank r)   56 u32 count   60 u32 elements   64 f32 learning rate   68 zeros
+    127 u8 the word of the contributors' mask that is at 48 (`masks.py`)   128 values
 
 A model that is loaded from a checkpoint gets its values as kind 3: as initial values, with u32 part (0 weights, n the
 optimizer's n-th array) at 68, u32 count of the block's numbers at 72, f64 numbers from 80 on.
@@ -38,6 +39,7 @@ from google.protobuf.message import DecodeError
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.messages import fill, read
 from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.masks import from_word, to_word
 from paramserver.server.shard.rank_values import AddGathered, PutState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import codecs
@@ -55,7 +57,7 @@ _UPDATE_KINDS = ((UPDATE, GROUPED), (STAGED, STAGED_GROUPED))
 _WITH_HEADER = (UPDATE, INITIAL, LOADED, GROUPED, STAGED, STAGED_GROUPED)
 FORMAT = 1
 HEADER_BYTES = 128
-_HEADER = struct.Struct("<BBBBIQIIQQQQIIf60x")
+_HEADER = struct.Struct("<BBBBIQIIQQQQIIf59xB")
 _RATE_GIVEN = 1
 _PART = struct.Struct("<II")
 _PART_AT, _SCALARS_AT = 68, 80
@@ -291,6 +293,7 @@ def encode_update(command: UpdateBlock, buffer: Buffer | None = None) -> memoryv
         if command.values is not None:
             codecs.encode(command.codec, codecs.floats(command.values), place)
     rate = command.learning_rate
+    contributors, word = to_word(command.contributors)
     _HEADER.pack_into(
         buffer.data,
         0,
@@ -305,10 +308,11 @@ def encode_update(command: UpdateBlock, buffer: Buffer | None = None) -> memoryv
         command.step,
         command.view,
         0,
-        command.contributors,
+        contributors,
         command.count,
         command.elements,
         0.0 if rate is None else rate,
+        word,
     )
     if grouped is not None:
         _GROUPED.pack_into(buffer.data, _PART_AT, grouped.norm, len(grouped.plan), len(mask_bytes(grouped.absent)))
@@ -342,6 +346,7 @@ def encode_initial(command: InitialBlock, buffer: Buffer | None = None) -> memor
         0,
         command.elements,
         0.0,
+        0,
     )
     if command.loaded:
         _PART.pack_into(buffer.data, _PART_AT, command.part, len(command.scalars))
@@ -455,9 +460,8 @@ def targets_of(payload: bytes | memoryview) -> list[Target]:
 
 
 def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | InitialBlock:
-    (_, _, what, codec, flags, model, generation, block, step, view, epoch, contributors, count, elements, rate) = (
-        _HEADER.unpack_from(payload)
-    )
+    _, _, what, codec, flags, model, generation, block, step, view, epoch, *rest = _HEADER.unpack_from(payload)
+    contributors, count, elements, rate, word = rest
     if codec not in tuple(Codec) or elements * FLOAT.itemsize > BLOCK_BYTES_MAX:
         raise CommandError(f"codec {codec} with {elements} elements")
     if kind in (INITIAL, LOADED):
@@ -494,7 +498,7 @@ def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | Init
         block=block,
         step=step,
         kind=PushKind(what),
-        contributors=contributors,
+        contributors=from_word(contributors, word),
         count=count,
         elements=elements,
         codec=Codec(codec),

@@ -23,6 +23,7 @@ class Sum(Protocol):
     """The open sum of one block and step. `OpenSum` documents the members."""
 
     abandoned: bool
+    info: ShardInfo
 
     def __init__(self, info: ShardInfo, block: int, step: int, plan: bytes = b"", *, clips: bool = False) -> None: ...
 

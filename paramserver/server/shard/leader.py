@@ -3,7 +3,7 @@
 Owns the group's streams and one `GradientAggregator` for each model. Everything here runs on the host's thread, except
 the sums, which a worker thread computes. Invariants: no frame is judged before the no-op of this term is applied here
 (S2 judge-after-no-op); until then streams are parked. When leadership ends, open sums are dropped and all streams end;
-when a model's view changes, this happens to that model alone (S8 views). Must not know: gRPC, event loops, the
+a new view of a model is handled by its aggregator (S8 views). Must not know: gRPC, event loops, the
 catalogue.
 """
 
@@ -17,11 +17,12 @@ from paramserver.consensus.core.interface import GroupId, NodeId, Payload, Repli
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, WorkerThreads
 from paramserver.server.known_answers import STRIPES
-from paramserver.server.shard.aggregation import SUM_THREAD, GradientAggregator, view_changed
+from paramserver.server.shard.aggregation import SUM_THREAD, GradientAggregator, outlives_views, view_changed
 from paramserver.server.shard.async_pushes import aggregator_for
 from paramserver.server.shard.divergence import DivergenceMonitor
 from paramserver.server.shard.effects import Effects
 from paramserver.server.shard.encodings import EncodedBlock
+from paramserver.server.shard.gathers import GatherWaiters
 from paramserver.server.shard.initialization import Initialization, already_open, stream_open
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
@@ -91,8 +92,7 @@ class ShardLeader:
         self._aggregators: dict[int, GradientAggregator] = {}
         self._parked: dict[PushStream, None] = {}
         self._initial: dict[InitialStream, Initialization] = {}
-        self.value_waiters: dict[Callable[[], None], None] = {}
-        """Called when a gather may have become complete, or leadership has changed."""
+        self.gathers = GatherWaiters()
         self.reads = Reads(machine, self.options)
         self._divergence = DivergenceMonitor(self, machine, replica, threads)
         self._resync()
@@ -184,8 +184,14 @@ class ShardLeader:
         return aggregator
 
     def values_changed(self) -> None:
-        for wake in self.value_waiters:
+        """Wake the calls whose gather is complete or can be completed."""
+        for wake in self.gathers.due(self._lacks_values):
             self.effects.post(wake)
+
+    def _lacks_values(self, model: int, position: int, key: str) -> bool:
+        aggregator = self._aggregators.get(model)
+        serves = self._leading and not self._divergence.problem
+        return serves and aggregator is not None and bool(aggregator.missing_in(position, key))
 
     # --- for streams -------------------------------------------------------------------------------------------------
 
@@ -355,7 +361,7 @@ class ShardLeader:
     def awaited(self) -> dict[int, tuple[int, str, int]]:
         """`GradientAggregator.awaited` of each model that waits for some of its ranks."""
         models = self._aggregators.items() if self._leading else ()
-        return {model: found for model, one in models if (found := one.awaited(gathering=bool(self.value_waiters)))}
+        return {model: found for model, one in models if (found := one.awaited(gathering=bool(self.gathers)))}
 
     def drained(self) -> bool:
         return all(aggregator.drained() for aggregator in self._aggregators.values())
@@ -435,7 +441,7 @@ class ShardLeader:
                 epoch=held,
                 rank=hello.rank,
             )
-        if hello.view < view.number:
+        if hello.view < view.number and not outlives_views(hello, info):
             raise view_changed(view.number)
         return True
 
@@ -511,8 +517,8 @@ class ShardLeader:
 
     def _handle_answer(self, answer: Answer) -> None:
         """A shard was created, opened or deleted, or has another view or steps."""
-        self.values_changed()
         if not answer.changed:
+            self.values_changed()
             return
         aggregator, shard = self._aggregators.get(answer.model), self._machine.shards.get(answer.model)
         if shard is None:
@@ -523,6 +529,7 @@ class ShardLeader:
             aggregator.steps_changed()
         else:
             aggregator.changed()
+        self.values_changed()
         if self._leading:
             self._judge_parked()
 
@@ -536,6 +543,7 @@ class ShardLeader:
         for stream in [one for one in (*self._parked, *self._initial) if one.hello.model == model]:
             self.end(stream, refusal)
         self._divergence.forget(model)
+        self.values_changed()
         for wake in self.reads.of(model):
             self.effects.post(wake)
 

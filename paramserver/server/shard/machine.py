@@ -40,6 +40,7 @@ from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.kinds import decode, new_shard
+from paramserver.server.shard.masks import as_logged
 from paramserver.server.shard.rank_values import AddGathered, PutState, ValuesRejected
 from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Result, Several, Stored, Updated
 from paramserver.server.shard.state import Shard, Staged, first_info
@@ -198,7 +199,7 @@ class ShardMachine:
                 return _rejected(command, RejectReason.AHEAD, version)
         if command.view != info.view.number or not info.is_of(command.step):
             return _rejected(command, RejectReason.VIEW, version)
-        expected = info.contributors & 1 << rank if ticks else info.contributors
+        expected = info.contributors & 1 << rank if ticks else as_logged(info.contributors)
         if command.contributors != expected or command.count != info.count or not info.enough:
             return _rejected(command, RejectReason.CONTRIBUTORS, version)
         spec = info.create.spec
@@ -237,7 +238,7 @@ class ShardMachine:
             version=now.version,
             view=command.view,
             digest=now.digests[-1][1],
-            contributors=command.contributors,
+            contributors=command.contributors if now.clocks else found.info.contributors,
             encodings=now.encodings,
             norm=now.norm,
         )

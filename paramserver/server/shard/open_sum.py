@@ -1,10 +1,10 @@
 """The open sum of one (block, step), as the sum thread works on it.
 
-Owns the tree sum, and builds the command from it. Only that thread uses it, except for `abandoned`, which the host sets
-once, and the finished `Summed`. Invariants: sums are fp32, whatever codec contributions arrive in. The last addition
-writes straight into the command's buffer, so no value is copied between the sum and the log; if the model's log has
-another codec, the sum is encoded into the buffer, once for all replicas. The command's CRC is made here, once. Must not
-know: streams, windows, leadership.
+Owns the tree sum, and builds the command from it. Only that thread uses it, except for `abandoned` and `info`, which
+the host sets, and the finished `Summed`. Invariants: sums are fp32, whatever codec contributions arrive in. The last
+addition writes straight into the command's buffer, so no value is copied between the sum and the log; if the model's
+log has another codec, the sum is encoded into the buffer, once for all replicas. The command's CRC is made here, once.
+Must not know: streams, windows, leadership.
 """
 
 from __future__ import annotations
@@ -109,7 +109,8 @@ class OpenSum:
         self._absent = -1
         """The tensors for which no rank so far had a value; -1: all."""
         self._buffers: dict[int, SentBuffers] = {}
-        self._info = info
+        self.info = info
+        """While contributions are missing, the host may replace it with that of a view with the same ranks."""
         self._block = block
         self._step = step
         self._leaves = {rank: leaf for leaf, rank in enumerate(info.members)}
@@ -149,7 +150,7 @@ class OpenSum:
         if self._holds_buffers:
             return self._take_buffers(rank, frame, values, last)
         if values is not None:
-            values = weighted(values, self._info.weight_of(rank))
+            values = weighted(values, self.info.weight_of(rank))
             self._absent &= frame.absent
         if frame.kind is PushKind.SKIP:
             self._tree = None  # one rank that skips makes all skip this step, so the sum so far is useless
@@ -170,16 +171,16 @@ class OpenSum:
         if self._codec is not Codec.FP32:
             encode(self._codec, out, place)
         # The sum of one rank is what it sent, so its CRC is known.
-        if self._ranks == 1 and frame.codec is Codec.FP32 and self._info.weight_of(rank) == 1:
+        if self._ranks == 1 and frame.codec is Codec.FP32 and self.info.weight_of(rank) == 1:
             crc = frame.crc
         if self._codec is not Codec.FP32:
             crc = None
-        norm = norm_of(out) / self._info.divisor if self._clips else 0.0
+        norm = norm_of(out) / self.info.divisor if self._clips else 0.0
         return self._command(PushKind.GRADIENT, buffer, crc, norm)
 
     def _take_buffers(self, rank: int, frame: PushFrame, values: Values | None, last: bool) -> Summed | None:
         """In steps the lowest rank's values count, as rank 0's do in DistributedDataParallel. In rounds all do."""
-        info = self._info
+        info = self.info
         if values is not None and (info.create.spec.mode is Mode.ROUNDS or rank == info.members[0]):
             self._buffers[rank] = SentBuffers(info.weight_of(rank), floats(values), frame.absent)
         if not last:
@@ -201,16 +202,16 @@ class OpenSum:
         return new_buffer(self._elements, self._codec, b"" if grouped is None else grouped.trailer)
 
     def _grouped(self) -> Grouped | None:
-        return Grouped(self._plan, max(self._absent, 0)) if self._info.create.spec.param_groups else None
+        return Grouped(self._plan, max(self._absent, 0)) if self.info.create.spec.param_groups else None
 
     def _beyond(self, total: Flat, peak: float) -> bool:
         """Whether the sum must be finite, and is not, or would not be in the log's codec."""
-        if self._allowed or (self._info.count == 1 and self._codec is Codec.FP32):
+        if self._allowed or (self.info.count == 1 and self._codec is Codec.FP32):
             return False
         return first_beyond(self._codec, total, peak) is not None
 
     def _checked(self, rank: int, frame: PushFrame) -> Values | None:
-        if frame.kind is not PushKind.GRADIENT or not self._info.weight_of(rank):
+        if frame.kind is not PushKind.GRADIENT or not self.info.weight_of(rank):
             return None
         found, known_finite = scan(frame.codec, frame.payload)
         check_crc(rank, frame, found)
@@ -221,7 +222,7 @@ class OpenSum:
 
     @property
     def _allowed(self) -> bool:
-        return not self._info.must_be_finite(self._block)
+        return not self.info.must_be_finite(self._block)
 
     def _out_of_range(self, total: Flat) -> Refusal:
         first = first_beyond(self._codec, total) or 0
@@ -240,7 +241,7 @@ class OpenSum:
         expected: str = "finite numbers",
         hint: str = "check the loss; a worker may skip the whole step, or the model's policy may allow it",
     ) -> Refusal:
-        layout = self._info.layout
+        layout = self.info.layout
         tensor, place = layout.tensor_at(layout.block_slice(self._block).start + first)
         what = (
             f"{values[first]} from {who} in tensor {tensor!r} element {place} (block {self._block}, step {self._step})"
@@ -259,7 +260,7 @@ class OpenSum:
         self, kind: PushKind, buffer: Buffer | None = None, crc: int | None = None, norm: float = 0.0
     ) -> Summed:
         """`crc`: of the values in `buffer`, if it is known."""
-        info = self._info
+        info = self.info
         command = UpdateBlock(
             model=info.create.model,
             generation=info.create.generation,

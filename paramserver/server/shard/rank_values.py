@@ -6,13 +6,15 @@ ones of a finished job remain.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Iterable, Mapping
+from dataclasses import field, replace
 from typing import Self
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server.shard.masks import WORD_BITS, mask_of
 from paramserver.server.shard.step_state import Pin
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.frames import mask_bytes
 from paramserver.wire.records import GATHER_BYTES_MAX, KEY_BYTES_MAX, STATE_BYTES_MAX, Record
 
 GATHER_STEPS_KEPT = 2
@@ -20,6 +22,8 @@ GATHER_STEPS_KEPT = 2
 GATHERS_MAX = 4096
 GATHERS_BYTES_MAX = 64 << 20
 """Both limits are per model, over all steps that are kept."""
+GATHER_RESPONSE_BYTES_MAX = 64 * GATHER_BYTES_MAX
+"""Every rank receives all values in one message, so each of more than 64 ranks has a lower limit."""
 RECORDS_KEPT = 2
 """Per key and rank, in addition to the one that a pinned version needs."""
 KEYS_MAX = 8
@@ -32,7 +36,7 @@ class ValuesRejected(Exception):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AddGathered:
     """One rank's value for a gather. `position`: the steps that it had pushed. `absent`: the ranks, as a bit mask, that
-    have restarted past this gather."""
+    have restarted past this gather. It has 64 bits, and `absent_above` has the others in little-endian order."""
 
     model: int
     generation: int
@@ -42,6 +46,14 @@ class AddGathered:
     key: str
     value: bytes
     absent: int = 0
+    absent_above: bytes = b""
+
+    @property
+    def absent_ranks(self) -> int:
+        return self.absent | int.from_bytes(self.absent_above, "little") << WORD_BITS
+
+    def with_absent(self, ranks: int) -> Self:
+        return replace(self, absent=ranks % (1 << WORD_BITS), absent_above=mask_bytes(ranks >> WORD_BITS))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,16 +71,21 @@ class PutState:
 
 @dataclass(frozen=True, slots=True)
 class Gathered:
-    """`values`: by rank. Once it is complete it never changes."""
+    """`values`: by rank. `ranks`: those that have one, as a bit mask. Once it is complete it never changes."""
 
     position: int
     key: str
     values: Mapping[int, bytes]
     complete: bool = False
+    ranks: int = 0
+    nbytes: int = 0
 
-    @property
-    def ranks(self) -> int:
-        return sum(1 << rank for rank in self.values)
+    def with_value(self, rank: int, value: bytes) -> Self:
+        """The first value of a rank counts: other ranks cannot tell whether it was restarted since."""
+        if rank in self.values:
+            return self
+        values = {**self.values, rank: value}
+        return replace(self, values=values, ranks=self.ranks | 1 << rank, nbytes=self.nbytes + len(value))
 
     @property
     def order(self) -> tuple[int, int]:
@@ -82,29 +99,47 @@ class Gathered:
     @classmethod
     def from_proto(cls, message: pb.Gathered) -> Self:
         values = dict(zip(message.ranks, message.values, strict=True))
-        return cls(message.position, message.key, values, message.complete)
+        return cls(
+            message.position, message.key, values, message.complete, mask_of(values), sum(map(len, message.values))
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class RankValues:
     gathered: Mapping[tuple[int, str], Gathered]
     """By position and key."""
-    records: tuple[Record, ...]
+    tracked: Mapping[str, Mapping[int, tuple[Record, ...]]] = field(default_factory=dict)
+    """By key and rank, in ascending order of steps."""
+    tracked_bytes: int = 0
+
+    @classmethod
+    def of(cls, gathered: Iterable[Gathered], records: Iterable[Record]) -> Self:
+        """The records of each key and rank must be in ascending order of steps."""
+        tracked: dict[str, dict[int, tuple[Record, ...]]] = {}
+        size = 0
+        for record in records:
+            ranks = tracked.setdefault(record.key, {})
+            ranks[record.rank] = (*ranks.get(record.rank, ()), record)
+            size += len(record.value)
+        return cls({(one.position, one.key): one for one in gathered}, tracked, size)
+
+    @property
+    def records(self) -> tuple[Record, ...]:
+        return tuple(record for ranks in self.tracked.values() for own in ranks.values() for record in own)
 
     @property
     def nbytes(self) -> int:
-        return _gathered_bytes(self.gathered) + sum(len(record.value) for record in self.records)
+        return _gathered_bytes(self.gathered) + self.tracked_bytes
 
     def with_gathered(self, command: AddGathered, members: int, version: int) -> RankValues:
         """`members`: the ranks of the view, as a bit mask. `version`: of the first block. Raises ValuesRejected."""
-        _check_size(command, GATHER_BYTES_MAX)
+        _check_size(command, min(GATHER_BYTES_MAX, GATHER_RESPONSE_BYTES_MAX // max(1, members.bit_count())))
         name = command.position, command.key
         gather = self.gathered.get(name) or Gathered(*name, {})
         if gather.complete:
             return self
-        # The first value of a rank counts: other ranks cannot tell whether it was restarted since.
-        gather = replace(gather, values={command.rank: command.value, **gather.values})
-        gather = replace(gather, complete=not members & ~(gather.ranks | command.absent))
+        gather = gather.with_value(command.rank, command.value)
+        gather = replace(gather, complete=not members & ~(gather.ranks | command.absent_ranks))
         kept = {key: one for key, one in self.gathered.items() if one.position + GATHER_STEPS_KEPT >= version}
         kept[name] = gather
         if len(kept) > GATHERS_MAX or _gathered_bytes(kept) > GATHERS_BYTES_MAX:
@@ -115,24 +150,31 @@ class RankValues:
     def with_state(self, command: PutState, pin: Pin | None, clocks: tuple[int, ...] = ()) -> RankValues:
         """`clocks`: of the pinned first block of an asynchronous model. Raises ValuesRejected."""
         _check_size(command, STATE_BYTES_MAX)
-        if len({command.key, *(record.key for record in self.records)}) > KEYS_MAX:
+        if len({command.key, *self.tracked}) > KEYS_MAX:
             raise ValuesRejected(f"more than {KEYS_MAX} kinds of state")
-        owner = command.key, command.rank
-        own = {record.step: record for record in self.records if (record.key, record.rank) == owner}
-        own[command.step] = Record(*owner, command.step, command.value)
+        ranks = self.tracked.get(command.key, {})
+        before = ranks.get(command.rank, ())
+        own = {record.step: record for record in before}
+        own[command.step] = Record(command.key, command.rank, command.step, command.value)
         steps = sorted(own)
         pinned = [step for step in steps if pin is not None and step <= pin.step][-1:]
         if clocks:  # other blocks may be one step behind the first
             pinned = [step for step in steps if step <= clocks[command.rank]][-2:]
-        others = (record for record in self.records if (record.key, record.rank) != owner)
-        return replace(self, records=(*others, *(own[step] for step in sorted({*pinned, *steps[-RECORDS_KEPT:]}))))
+        kept = tuple(own[step] for step in sorted({*pinned, *steps[-RECORDS_KEPT:]}))
+        size = self.tracked_bytes + sum(len(one.value) for one in kept) - sum(len(one.value) for one in before)
+        return replace(self, tracked={**self.tracked, command.key: {**ranks, command.rank: kept}}, tracked_bytes=size)
 
-    def newest(self, step: int) -> dict[tuple[str, int], Record]:
-        """For each key and rank, the newest record up to `step`."""
-        return {(record.key, record.rank): record for record in self.records if record.step <= step}
+    def newest(self, key: str, rank: int, step: int) -> Record | None:
+        """The newest record of that key and rank up to `step`."""
+        return next((one for one in reversed(self.tracked.get(key, {}).get(rank, ())) if one.step <= step), None)
+
+    def index(self, step: int) -> list[Record]:
+        """The same for every key and rank, without the values."""
+        found = (self.newest(key, rank, step) for key, ranks in self.tracked.items() for rank in ranks)
+        return [replace(one, value=b"") for one in found if one is not None]
 
 
-NO_VALUES = RankValues({}, ())
+NO_VALUES = RankValues({})
 
 
 def order_of(position: int, key: str) -> tuple[int, int]:
@@ -148,4 +190,4 @@ def _check_size(command: AddGathered | PutState, limit: int) -> None:
 
 
 def _gathered_bytes(gathered: Mapping[tuple[int, str], Gathered]) -> int:
-    return sum(sum(map(len, one.values.values())) for one in gathered.values())
+    return sum(one.nbytes for one in gathered.values())

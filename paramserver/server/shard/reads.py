@@ -296,7 +296,7 @@ def _check_part(shard: Shard, index: int, part: int) -> None:
 
 def _part_of(shard: Shard, kept: Kept, part: int) -> Value:
     if not part:
-        return Value(kept.version, Encodings(kept.weights, kept.crc), kept.scalars, records=bool(shard.values.records))
+        return Value(kept.version, Encodings(kept.weights, kept.crc), kept.scalars, records=bool(shard.values.tracked))
     array = kept.slots[part - 1]
     return Value(kept.version, Encodings(array, crc32c(array.data.cast("B"))), kept.scalars)
 

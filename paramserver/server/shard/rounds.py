@@ -31,6 +31,8 @@ class Round:
     """The complete sum, while it waits for them. It counts as proposed, so the window moves past it."""
     proposed: bool = False
     alive: bool = True
+    carried: bool = False
+    """It was begun in an earlier view."""
     complete: Complete | None = None
     """The command, once every rank has contributed. Apply refuses it during a hold; afterwards it is proposed again."""
     staged: bool = False

@@ -124,7 +124,7 @@ def _load_values(reader: _Reader) -> RankValues:
 
     gathered = [Gathered.from_proto(pb.Gathered.FromString(data)) for data in parts()]
     records = tuple(Record.from_proto(pb.RankRecord.FromString(data)) for data in parts())
-    return RankValues({(one.position, one.key): one for one in gathered}, records)
+    return RankValues.of(gathered, records)
 
 
 def _dump_block(seen: Published, own: Private, kept: Kept | None) -> Iterator[Chunk]:

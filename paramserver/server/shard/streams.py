@@ -119,8 +119,15 @@ class PushStream(Stream):
     position: tuple[int, int] | None = None
     doubted: PushFrame | None = None
     """The held frame, while the leader confirms that it still leads before it refuses it."""
+    rewinding = False
+    """The rank was sent RESEND. Its frames are dropped up to and including its REWIND."""
     _begun: Sequence[PushFrame] = ()
     _begun_bytes = 0
+
+    def expect_rewind(self) -> None:
+        """The frames after the rank's REWIND are judged like those of a new stream."""
+        self.rewinding, self.position, self.doubted = True, None, None
+        self._begun, self._begun_bytes = (), 0
 
     def joined(self, frame: PushFrame) -> PushFrame | None:
         """The frame with the earlier ones that it completes. None if it is continued: the stream then keeps it. Raises

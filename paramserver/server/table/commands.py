@@ -5,7 +5,7 @@ a little-endian header of 128 bytes, its bytes of the rows, and the step's plan:
 
     0 u8 kind   1 u8 format   2 u8 the model has parameter groups   4 u32 piece   8 u64 model   16 u32 generation
     20 u32 block   24 u64 step   32 u64 view   40 u64 contributors   48 u32 count   52 u32 pieces
-    56 u32 CRC32C of all rows   60 u32 bytes of the plan   64 f64 norm   72 zeros
+    56 u32 CRC32C of all rows   60 u32 bytes of the plan   64 f64 norm   72 zeros   127 u8 word of the contributors
 
 A skipped step, and one in which no rank has rows, is an ordinary update of a block without elements.
 """
@@ -17,11 +17,12 @@ import struct
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.shard.commands import FORMAT, HEADER_BYTES, Grouped, UpdateBlock
 from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.masks import from_word, to_word
 from paramserver.wire.frames import NO_NORM, PushKind, is_norm
 from paramserver.wire.table_frames import Bytes
 
 ROWS = 5
-_HEADER = struct.Struct("<BB?xIQIIQQQIIIId56x")
+_HEADER = struct.Struct("<BB?xIQIIQQQIIIId55xB")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +44,7 @@ class UpdateRows(UpdateBlock):
 
 
 def header(command: UpdateRows) -> bytes:
+    contributors, word = to_word(command.contributors)
     return _HEADER.pack(
         ROWS,
         FORMAT,
@@ -53,12 +55,13 @@ def header(command: UpdateRows) -> bytes:
         command.block,
         command.step,
         command.view,
-        command.contributors,
+        contributors,
         command.count,
         command.pieces,
         command.checksum,
         len(command.plan),
         command.norm,
+        word,
     )
 
 
@@ -71,7 +74,7 @@ def decode_rows(payload: Bytes) -> UpdateRows:
     if len(payload) < HEADER_BYTES or payload[1] != FORMAT:
         raise CommandError(f"{len(payload)} bytes are not an update of rows in format {FORMAT}")
     _, _, grouped, piece, model, generation, block, step, view, *rest = _HEADER.unpack_from(payload)
-    contributors, count, pieces, checksum, plan_bytes, norm = rest
+    contributors, count, pieces, checksum, plan_bytes, norm, word = rest
     end = len(payload) - plan_bytes
     if end < HEADER_BYTES or piece >= pieces or not is_norm(norm):
         raise CommandError(f"piece {piece} of {pieces} with the norm {norm} and a plan of {plan_bytes} bytes")
@@ -83,7 +86,7 @@ def decode_rows(payload: Bytes) -> UpdateRows:
         block=block,
         step=step,
         kind=PushKind.GRADIENT,
-        contributors=contributors,
+        contributors=from_word(contributors, word),
         count=count,
         elements=0,
         grouped=Grouped(plan, norm=norm) if grouped else None,

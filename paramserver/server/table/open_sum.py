@@ -60,7 +60,7 @@ class RowSum:
 
     def __init__(self, info: ShardInfo, block: int, step: int, plan: bytes = b"", *, clips: bool = False) -> None:
         self.abandoned = False
-        self._info = info
+        self.info = info
         self._block = block
         self._step = step
         self._plan = plan
@@ -88,7 +88,7 @@ class RowSum:
             except Refusal as refusal:
                 return SumFailure(rank, refusal)
             self._skips |= frame.kind is PushKind.SKIP
-            if len(self._arrived) < len(self._info.members):
+            if len(self._arrived) < len(self.info.members):
                 return None
             try:
                 return self._summed()
@@ -102,14 +102,14 @@ class RowSum:
         for one in frames:
             check_crc(rank, one, crc32c(one.payload))
         try:
-            batches = unpack(self._tables, buckets_of(self._info), joined([one.payload for one in frames]))
+            batches = unpack(self._tables, buckets_of(self.info), joined([one.payload for one in frames]))
         except ValueError as error:
             raise invalid("rows", "the sorted rows of this group's part", str(error)) from None
         self._check_finite(batches, f"rank {rank}", rank)
         return batches
 
     def _summed(self) -> Summed:
-        by_rank, self._arrived = [self._arrived[rank] for rank in self._info.members], {}
+        by_rank, self._arrived = [self._arrived[rank] for rank in self.info.members], {}
         if self._skips:
             return Summed(self._command(PushKind.SKIP), None, 0, SKIPPED, False)
         if all(batch is None for batches in by_rank for batch in batches):
@@ -121,7 +121,7 @@ class RowSum:
             self._check_finite(total, "the sum over all ranks", 0)
         squares = self._squares(total) if self._clips else []
         norm = math.sqrt(math.fsum(squares)) if all(map(math.isfinite, squares)) else SKIPPED
-        buffers = cut(pack(total), self._info.create.spec.block_bytes, head=HEADER_BYTES, tail=len(self._plan))
+        buffers = cut(pack(total), self.info.create.spec.block_bytes, head=HEADER_BYTES, tail=len(self._plan))
         pieces = tuple((one, crc32c(one.data[HEADER_BYTES : len(one) - len(self._plan)])) for one in buffers)
         exact = () if norm == SKIPPED else exact_sum(squares)
         return SummedRows(self._command(PushKind.GRADIENT), None, 0, norm, False, exact, pieces, self._plan)
@@ -130,12 +130,12 @@ class RowSum:
         """The mean's squared norm in each bucket, which does not depend on the parts (T4 any-number-of-groups)."""
         pairs = zip(self._tables, batches, strict=True)
         means = [
-            norm / self._info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)
+            norm / self.info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)
         ]
         return [mean * mean for mean in means]
 
     def _check_finite(self, batches: Batches, who: str, rank: int) -> None:
-        if self._info.create.spec.non_finite is NonFinite.ALLOW:
+        if self.info.create.spec.non_finite is NonFinite.ALLOW:
             return
         for table, batch in zip(self._tables, batches, strict=True):
             if batch is not None and (found := first_non_finite(batch)) is not None:
@@ -151,7 +151,7 @@ class RowSum:
                 )
 
     def _command(self, kind: PushKind) -> UpdateBlock:
-        info = self._info
+        info = self.info
         return UpdateBlock(
             model=info.create.model,
             generation=info.create.generation,

@@ -61,7 +61,7 @@ def test_the_place_comes_from_flags_or_the_scheduler(read, words, environment, e
     [
         (("--nnodes", "2", *SERVERS), "--node-rank is missing"),
         (("--nnodes", "2", "--node-rank", "2", *SERVERS), "is not below --nnodes 2"),
-        (("--nnodes", "9", "--node-rank", "0", "-n", "8", *SERVERS), "exceed the limit of 64 ranks"),
+        (("--nnodes", "129", "--node-rank", "0", "-n", "8", *SERVERS), "exceed the limit of 1024 ranks"),
         (("--nnodes", "2", "--node-rank", "0", "--local-servers", "unused"), "needs --hosts"),
         (("--hosts", "127.0.0.1", "--no-tls", *SERVERS), "--hosts needs --local-servers"),
         (("--hosts", "gpu[1-4]", *SERVERS), "scontrol show hostnames"),

@@ -13,6 +13,7 @@ import pytest
 
 from paramserver.consensus.runtime.mailbox import Mailbox
 from paramserver.server.observe.load import Load
+from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.lanes import PushLane
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import Outbox
@@ -57,6 +58,7 @@ def pushing(server: Lane, stream: Parked, outbox: Outbox) -> PushLane:
         stream,  # type: ignore[arg-type]
         outbox,
         Load().stream(1, 1),
+        threads=LaneThreadPool(),
         post=Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post,
         stalled=lambda: Refusal(Reason.INTERNAL, "stalled"),
     )

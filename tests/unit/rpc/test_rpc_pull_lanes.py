@@ -10,6 +10,7 @@ import pytest
 
 from paramserver.consensus.runtime.mailbox import Mailbox
 from paramserver.server.observe.counters import Counters
+from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.server.rpc.pull_lanes import PullLane, PullLanes
 from paramserver.wire import lanes
@@ -25,7 +26,7 @@ async def lane_of(*, stall_ms: int = 0, room: int = 0) -> tuple[lanes.Lane, Pull
     client, server = connected(room=room, stall_ms=stall_ms)
     ended = asyncio.Event()
     post = Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post
-    return client, PullLane(server, b"key", post, lambda _: ended.set()), ended
+    return client, PullLane(server, b"key", LaneThreadPool(), post, lambda _: ended.set()), ended
 
 
 def test_a_client_that_reads_nothing_is_given_up() -> None:

@@ -1,0 +1,276 @@
+"""The threads that move the bytes of a server's data connections (lanes).
+
+The first DEDICATED_MAX lanes get two blocking threads each, which is fastest. All others share POLLERS threads that
+never block on a socket, so the number of threads does not grow with the ranks, and a stalled client delays no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import cycle
+from typing import Protocol
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.runtime.mailbox import Mailbox
+from paramserver.wire import lanes
+
+DEDICATED_MAX = 32
+POLLERS = 4
+AHEAD = 2
+"""Frames of a dedicated lane that were received and not taken: while one waits, the next is received. A shared lane has
+only one, because there may be thousands of them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Callbacks:
+    """As in `lanes.LaneThreads`, except that none of them may block."""
+
+    received: Callable[[bytes, memoryview], None]
+    sent: Callable[[], None]
+    ended: Callable[[Exception | None], None]
+
+
+class Carrier(Protocol):
+    """Sends and receives the frames of one lane. Its methods return at once."""
+
+    def start(self) -> None: ...
+
+    def send(self, header: bytes, payload: memoryview | bytes) -> None:
+        """The payload must not change until `sent` is called."""
+
+    def taken(self) -> None:
+        """Make room for another received frame."""
+
+    def close(self) -> None:
+        """Frames that were not sent yet may be lost."""
+
+
+class LaneThreadPool:
+    """Of one server. Used on its event loop only."""
+
+    def __init__(self, dedicated_max: int = DEDICATED_MAX) -> None:
+        self._dedicated_max = dedicated_max
+        self._dedicated = 0
+        self._pollers: list[_Poller] = []
+        self._turns = cycle(range(POLLERS))
+
+    def carrier(self, lane: lanes.Lane, callbacks: Callbacks) -> Carrier:
+        if self._dedicated < self._dedicated_max:
+            self._dedicated += 1
+            return _Dedicated(lane, callbacks, self._freed)
+        if (turn := next(self._turns)) == len(self._pollers):
+            self._pollers.append(_Poller())
+        return _Shared(lane, callbacks, self._pollers[turn])
+
+    def _freed(self) -> None:
+        self._dedicated -= 1
+
+    def close(self) -> None:
+        """Stop the shared threads."""
+        for poller in self._pollers:
+            poller.post(poller.loop.stop)
+
+
+class _Dedicated(lanes.LaneThreads):
+    def __init__(self, lane: lanes.Lane, callbacks: Callbacks, freed: Callable[[], None]) -> None:
+        super().__init__(lane, received=self._deliver, sent=callbacks.sent, ended=callbacks.ended)
+        self._callbacks = callbacks
+        self._freed = freed
+        self._room = threading.Semaphore(AHEAD)
+        self._closed = False
+
+    def taken(self) -> None:
+        self._room.release()
+
+    def close(self) -> None:
+        if not self._closed:
+            self._closed = True
+            super().close()
+            self._room.release()
+            self._freed()
+
+    def _deliver(self, header: bytes, payload: memoryview) -> None:
+        self._room.acquire()
+        if self._closed:
+            self._room.release()  # The kernel may hold further frames, and none of them will be taken.
+        else:
+            self._callbacks.received(header, payload)
+
+
+class _Poller:
+    """A thread with an event loop."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.SelectorEventLoop()
+        self._mailbox = Mailbox(self.loop.call_soon_threadsafe)
+        threading.Thread(target=self._run, name="lane poller", daemon=True).start()
+
+    def post(self, call: Callable[[], None]) -> None:
+        with contextlib.suppress(RuntimeError):  # The server has stopped.
+            self._mailbox.post(call)
+
+    def _run(self) -> None:
+        with contextlib.closing(self.loop):
+            self.loop.run_forever()
+
+
+class _Stall:
+    """Calls `stalled` when one direction of a lane makes no progress for `limit_s`, unless that is 0."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, limit_s: float, stalled: Callable[[], None]) -> None:
+        self._loop = loop
+        self._limit_s = limit_s
+        self._stalled = stalled
+        self._timer: asyncio.TimerHandle | None = None
+
+    def waiting(self) -> None:
+        if self._timer is None and self._limit_s:
+            self._timer = self._loop.call_later(self._limit_s, self._stalled)
+
+    def clear(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+class _Shared:
+    """A lane on a poller. All private methods run on the poller's thread."""
+
+    def __init__(self, lane: lanes.Lane, callbacks: Callbacks, poller: _Poller) -> None:
+        self._lane = lane
+        self._socket = lane.connection
+        self._descriptor = self._socket.fileno()
+        self._callbacks = callbacks
+        self._poller = poller
+        self._loop = poller.loop
+        self._buffers = self._frames()
+        self._into = next(self._buffers)
+        """The part of a frame that is received next."""
+        self._within_frame = self._full = False
+        self._reading = self._writing = False
+        """Whether the poller watches the socket for that."""
+        self._told = self._write_ended = False
+        self._unsent: deque[list[memoryview]] = deque()
+        self._read_stall = _Stall(self._loop, lane.stall_ms / 1000, lambda: self._end(lanes.LaneBroken(lanes.STALLED)))
+        self._write_stall = _Stall(self._loop, lane.stall_ms / 1000, lambda: self._write_failed(BlockingIOError()))
+
+    def start(self) -> None:
+        self._socket.setblocking(False)
+        self._poller.post(self._resume)
+
+    def send(self, header: bytes, payload: memoryview | bytes) -> None:
+        self._poller.post(partial(self._enqueue, lanes.framed(header, payload)))
+
+    def taken(self) -> None:
+        self._poller.post(self._resume)
+
+    def close(self) -> None:
+        self._lane.end()
+        self._poller.post(self._close)
+
+    # --- receiving
+
+    def _frames(self) -> Iterator[memoryview]:
+        """Yields the buffers to fill, and delivers a frame when all its buffers are full."""
+        prefix = bytearray(lanes.PREFIX_BYTES)
+        while True:
+            yield memoryview(prefix)
+            header, payload = lanes.buffers_for(prefix)
+            yield from filter(len, (header, payload))
+            self._within_frame, self._full = False, True
+            self._callbacks.received(bytes(header), payload.toreadonly())
+            del payload
+
+    def _resume(self) -> None:
+        self._full = False
+        if self._told:
+            return
+        if not self._reading:
+            self._reading = True
+            self._loop.add_reader(self._descriptor, self._readable)
+        if getattr(self._socket, "pending", int)():  # TLS holds bytes that the kernel no longer reports.
+            self._readable()
+
+    def _readable(self) -> None:
+        if self._full:  # The socket is usually silent until the frame is taken, which saves two system calls.
+            self._stop_reading()
+            return
+        try:
+            while not self._full:
+                count = self._socket.recv_into(self._into, 0, socket.MSG_WAITALL)
+                if not count:
+                    self._end(lanes.LaneBroken(lanes.CUT_SHORT) if self._within_frame else None)
+                    return
+                self._within_frame = True
+                self._read_stall.clear()
+                self._into = self._into[count:] if count < len(self._into) else next(self._buffers)
+        except BlockingIOError:
+            if self._within_frame:
+                self._read_stall.waiting()
+        except Exception as error:
+            self._end(error)
+
+    def _stop_reading(self) -> None:
+        if self._reading:
+            self._reading = False
+            self._loop.remove_reader(self._descriptor)
+
+    # --- sending
+
+    def _enqueue(self, parts: list[memoryview]) -> None:
+        if not self._write_ended:
+            self._unsent.append(parts)
+            if not self._writing:
+                self._writable()
+
+    def _writable(self) -> None:
+        try:
+            while self._unsent:
+                lanes.advance(self._unsent[0], self._socket.sendmsg(self._unsent[0]))
+                self._write_stall.clear()
+                if not self._unsent[0]:
+                    self._unsent.popleft()
+                    self._callbacks.sent()
+        except BlockingIOError:
+            self._write_stall.waiting()
+            if not self._writing:
+                self._writing = True
+                self._loop.add_writer(self._descriptor, self._writable)
+        except Exception as error:
+            self._write_failed(error)
+        else:
+            self._stop_writing()
+
+    def _stop_writing(self) -> None:
+        self._write_stall.clear()
+        if self._writing:
+            self._writing = False
+            self._loop.remove_writer(self._descriptor)
+
+    # --- the end
+
+    def _write_failed(self, error: Exception | None) -> None:
+        self._write_ended = True
+        self._unsent.clear()
+        self._stop_writing()
+        self._end(error)
+        self._lane.end()
+
+    def _end(self, problem: Exception | None) -> None:
+        """Receive no more. Replies are still sent."""
+        self._stop_reading()
+        self._read_stall.clear()
+        if not self._told:
+            self._told = True
+            self._callbacks.ended(problem)
+
+    def _close(self) -> None:
+        self._write_failed(None)
+        self._lane.close()
+        self._buffers, self._into = iter(()), memoryview(b"")  # Frees a partial frame without waiting for a collection.

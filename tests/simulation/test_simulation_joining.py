@@ -1,0 +1,54 @@
+"""A worker that joins, leaves or returns does not end the streams of other ranks (S8 views).
+
+The runs have the usual faults, and compare every update with a NumPy reference.
+"""
+
+from collections import Counter
+
+import pytest
+
+from paramserver.lab.simulation.campaign import COUNTING, ELASTIC, RECIPE, SYSTEM, TABLES, run_one
+from paramserver.server.shard.aggregation import GradientAggregator
+from paramserver.server.shard.streams import StreamState
+from paramserver.wire.errors import Reason
+from paramserver.worker.push.engine import Engine
+
+RUNS = [
+    (SYSTEM, 6, ("kept", "sums carried over")),
+    (RECIPE, 22, ("kept", "rewound", "sums carried over")),
+    (ELASTIC, 1, ("kept", "rewound")),
+    (COUNTING, 2, ("kept", "rewound")),
+    (TABLES, 1, ("kept", "rewound")),
+]
+
+
+def watch(monkeypatch):
+    """Returns what happened to streams whose lease was the same in a new view."""
+    counts, views = Counter(), {}
+    changed, resolve = GradientAggregator.changed, Engine.resolve
+
+    def counting(self):
+        streams = list(self.streams.values())
+        changed(self)
+        view = views[self.info.create.model, self.info.view.number] = self.info.view
+        for stream in streams:
+            if view.lease_epochs[stream.rank] == stream.hello.lease_epoch:
+                counts["ended" if stream.state is StreamState.ENDED else "rewound" if stream.rewinding else "kept"] += 1
+        counts["sums carried over"] += sum(one.carried for one in self._rounds if one is not None)
+
+    async def resolving(self, hello, refusal):
+        if refusal.reason is Reason.VIEW_CHANGED:
+            counts["ended"] += views[hello.model, refusal.view].lease_epochs[hello.rank] == hello.lease_epoch
+        return await resolve(self, hello, refusal)
+
+    monkeypatch.setattr(GradientAggregator, "changed", counting)
+    monkeypatch.setattr(Engine, "resolve", resolving)
+    return counts
+
+
+@pytest.mark.parametrize(("kind", "seed", "cases"), RUNS, ids=[run[0] for run in RUNS])
+def test_a_new_view_ends_only_the_streams_of_changed_leases(kind, seed, cases, monkeypatch):
+    counts = watch(monkeypatch)
+    run_one(seed, kind=kind).raise_if_failed()
+    assert counts["ended"] == 0
+    assert [case for case in cases if not counts[case]] == []
