@@ -31,6 +31,7 @@ from paramserver.worker.pytorch.process_group import (
     wrappers_around,
 )
 from paramserver.worker.pytorch.replica import OUTSIDE, OUTSIDE_HINT, TorchReplica, Watch
+from paramserver.worker.pytorch.run_facts import hyperparameters
 
 __all__ = ["DiLoCo"]
 
@@ -165,6 +166,8 @@ class DiLoCo:
             self._group,
             before_exchange=lambda: self._watch.before_exchange(),
             after_reset=self._after_reset,
+            network=self._tensors.module,
+            hyperparameters=hyperparameters(self._inner.param_groups),
             may_count_processes=may_count_processes,
         )
 
@@ -177,6 +180,7 @@ class DiLoCo:
     @property
     def round(self) -> int:
         """The number of rounds that all fragments have completed. It is the same in all processes of a group."""
+        self._run.position_is_known = True
         return self._run.round
 
     @property
@@ -186,12 +190,13 @@ class DiLoCo:
         A restarted or new worker begins at the run's position, so a learning-rate schedule that is a function of this
         value continues. After a late or slow exchange it jumps to the position of the other workers.
         """
+        self._run.position_is_known = True
         return self._run.global_step
 
     def steps(self, *, rounds: int) -> Iterator[int]:
         """Count this worker's local steps from 0 until the run has completed `rounds` rounds.
 
-        A warning is logged if it has completed them before. Raises nothing.
+        If it has completed them before, a restart logs a warning, and a new trial raises FailedPrecondition.
         """
         return self._run.steps(rounds)
 

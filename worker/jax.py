@@ -30,6 +30,7 @@ from paramserver.worker.model import Model
 from paramserver.worker.optax_chain import Recipe, check_callers
 from paramserver.worker.param_groups import Hyperparameters
 from paramserver.worker.pytrees import Form, difference, import_jax, traced
+from paramserver.worker.run_identity import RunIdentity, identify_by_weights
 from paramserver.worker.spec import Asynchronous, Bsp
 
 __all__ = ["Optimizer", "State", "named", "optimizer", "rebuilt"]
@@ -129,6 +130,7 @@ class Optimizer:
         """The weights of the last step or pull, and the step that begins with them."""
         self._magnitudes: dict[str, float] = {}
         """The largest absolute value of each leaf before the last `update`."""
+        self._run: RunIdentity
 
     @property
     def model(self) -> Model:
@@ -149,6 +151,7 @@ class Optimizer:
 
         Raises:
             InvalidArgument: A leaf is not a float32 array, or the call is inside `jit`.
+            FailedPrecondition: The name belongs to an earlier run with other initial parameters.
             ParameterServerError: Any error of `Client.model`.
         """
         form = Form.of(params, "init")
@@ -163,9 +166,11 @@ class Optimizer:
         initial = values if self._asked["rank"] == 0 else None
         if self._recipe is not None:
             self._asked |= self._recipe.options(params, list(form.shapes))
-        self._model = self._client.model(self._name, form.shapes, initial=initial, **self._asked)
-        self._form, self._resumed = form, self._model.step > 0
-        return State(self._model.step)
+        model = self._client.model(self._name, form.shapes, initial=initial, **self._asked)
+        self._run = identify_by_weights(self._client, model, values, self._asked.get("timeout"))
+        self._model, self._form = model, form
+        self._resumed = model.step > 0
+        return State(model.step)
 
     def pull(self, *, timeout: float | None = None) -> Any:
         """Read the weights for the next step.
@@ -346,7 +351,9 @@ class Optimizer:
                 raise InvalidArgument("hyperparameters= cannot be combined with an optax transformation", _EITHER)
             hyperparameters = self._recipe.hyperparameters(self.model.step)
         future = self.model.push_pull(gradients, step=step, timeout=timeout, hyperparameters=hyperparameters)
-        return self._keep(future.result())
+        weights = self._keep(future.result())
+        self._run.stepped()
+        return weights
 
 
 def named(tree: Any) -> dict[str, npt.NDArray[Any]]:

@@ -128,10 +128,16 @@ class DiLoCo(keras.callbacks.Callback):
             Group(),
             before_exchange=lambda: replica.check_exchanged(run.exchanged),
             after_reset=self._reset_optimizer,
+            network=model,
+            hyperparameters=_hyperparameters(model),
         )
         self._joined, self._was_complete = True, self._complete
         if self._rounds is not None:
-            run.stop_at(self._rounds)
+            try:
+                run.stop_at(self._rounds)
+            except FailedPrecondition:
+                self.close()
+                raise
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         run = self._run
@@ -251,6 +257,12 @@ class _Replica:
     def fingerprint(self, name: str) -> bytes:
         values = self.read(name)
         return digest([(_rounded(values, "bfloat16") if values.dtype.kind == "f" else values).tobytes()])
+
+
+def _hyperparameters(model: keras.Model) -> dict[str, object]:
+    config = model.optimizer.get_config()
+    numbers = {key: value for key, value in config.items() if isinstance(value, int | float)}
+    return {"the optimizer": type(model.optimizer).__name__, **numbers}
 
 
 def _values(variable: Any) -> npt.NDArray[Any]:

@@ -88,6 +88,8 @@ class Steps:
         """One more than the last step that was submitted."""
         self.between_steps: Callable[[], None] | None = None
         """Called by `until` before it yields a step, and before it ends."""
+        self.when_finished: Callable[[], None] | None = None
+        """Called if a loop has no step left when it begins. It may raise."""
         self._handover: Handover | None = None
         """The step that was begun and is not finished yet."""
         self._given: Tensors | None = None
@@ -160,6 +162,8 @@ class Steps:
             raise FailedPrecondition(f"step {self.step} is still in flight", "wait() for it first")
 
     def warn_finished(self, until: int, unit: str) -> None:
+        if self.when_finished is not None:
+            self.when_finished()
         log.warning("%s", finished(self._handle.name, self.step, until, self._handle.engine.servers, unit))
 
     def until(self, until: int, unit: str) -> Iterator[int]:

@@ -9,6 +9,7 @@ This module is the interface that PyTorch, schedulers and a GradScaler see. `pyt
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Literal
@@ -18,6 +19,7 @@ import torch
 from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.model import Model
 from paramserver.worker.pytorch import collectives
 from paramserver.worker.pytorch.gradients import Scaling
 from paramserver.worker.pytorch.hyperparameters import check_no_state
@@ -26,6 +28,7 @@ from paramserver.worker.pytorch.participant import Participant
 from paramserver.worker.pytorch.process_group import ProcessGroup, is_distributed
 from paramserver.worker.pytorch.single_process import SingleProcess
 from paramserver.worker.pytorch.sync_batchnorm import SyncBatchNorms
+from paramserver.worker.run_identity import RunIdentity
 
 __all__ = ["DistributedOptimizer"]
 
@@ -38,9 +41,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
     The servers average the gradients of all ranks, clip the mean as `clip_grad_norm_` does under DDP if `max_grad_norm`
     is set, and run the optimizer. `track` makes a restarted worker resume the whole script. It also trains the
     module's `Embedding` and `EmbeddingBag` tables. This is a context manager.
-
-    Attributes:
-        model: the `paramserver.Model` on the servers. `model.step` is the next step to compute, also after a restart.
     """
 
     _step_supports_amp_scaling = True
@@ -123,7 +123,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self.param_groups = self._stock.param_groups  # shared, so a scheduler may be attached to either optimizer
         self._participant = participant
         self._timeout = timeout
-        self.model = participant.model
         self._norms = SyncBatchNorms(named_parameters, self.param_groups, participant.processes)
         self._guard = None if self._stock is None else self._stock.register_step_pre_hook(_reject_step)
         try:
@@ -133,6 +132,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise
 
     # --- what training loops call
+
+    @functools.cached_property
+    def model(self) -> Model:
+        """The model on the servers. `model.step` is the next step to compute, also after a restart."""
+        return self._participant.model
 
     @property
     def grad_norm(self) -> float | None:
@@ -159,6 +163,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             DeadlineExceeded: the step is not complete yet. The error says what it waits for.
         """
         participant, loss, scaling = self._participant, None, None
+        if self._ignores_position():
+            participant.check_run(RunIdentity.check_unaware)
         try:
             if closure is not None and not participant.waiting:
                 with torch.enable_grad():
@@ -173,6 +179,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self.__dict__.pop(attribute, None)
             raise
         return loss
+
+    def _ignores_position(self) -> bool:
+        """Whether the script begins to train without `track`, and without having looked at `model`."""
+        if self._participant.started or self._participant.tracker is not None or "model" in vars(self):
+            return False
+        return self._stock is None or "initial_lr" not in self.param_groups[0]  # resuming a schedule is rejected anyway
 
     def _after_step(self) -> None:
         if self._stock is not None:
@@ -223,6 +235,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         `range(count)`. Raises FailedPrecondition unless a data loader is tracked."""
         if (tracker := self._participant.tracker) is None:
             raise FailedPrecondition("epochs() cannot resume without track()", "call track(loader=...) first")
+        if tracker.epoch >= count:
+            self._participant.check_run(RunIdentity.check_finished)
         return tracker.epochs(count)
 
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:

@@ -12,6 +12,8 @@ STATE_BYTES_MAX = 1 << 20
 GATHER_BYTES_MAX = 64 << 10
 """The size of one rank's value in a gather."""
 KEY_BYTES_MAX = 256
+RUN_KEY = "run"
+"""The key of the records that identify a run. Checkpoints omit them, because a loaded model is continued on purpose."""
 
 
 @dataclass(frozen=True, slots=True)

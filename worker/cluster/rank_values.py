@@ -8,7 +8,8 @@ from typing import Any
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.listing import listed
-from paramserver.wire.records import Record
+from paramserver.wire.records import RUN_KEY, Record
+from paramserver.wire.spec import Mode
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
@@ -66,7 +67,7 @@ class RankValues:
     async def all(self, steps: tuple[int, ...]) -> tuple[Record, ...]:
         """The newest record of every key and rank, up to that rank's step."""
         _, index = await self.get(max(steps))
-        found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index]
+        found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index if one.key != RUN_KEY]
         return tuple(record for record in found if record is not None)
 
     async def _as_rank(self, lease: RankLease | None, method: Method, request: Any, command: Any) -> Any:
@@ -77,7 +78,8 @@ class RankValues:
             try:
                 return await self._calls.call(method, request)
             except Refusal as refusal:
-                if refusal.reason is Reason.STALE_LEASE and lease is not None:
+                # In rounds, a lease counts only while its member is on the roster, which a new claim does not change.
+                if refusal.reason is Reason.STALE_LEASE and lease and self._model.spec.mode is not Mode.ROUNDS:
                     await lease.reclaim(command.lease_epoch)
                     continue
                 if refusal.code == "UNIMPLEMENTED":

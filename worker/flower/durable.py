@@ -28,6 +28,7 @@ from paramserver.worker.flower.state import StrategyState
 from paramserver.worker.flower.values import dumps, loads
 from paramserver.worker.publish.publisher import Publisher
 from paramserver.worker.publish.subscriber import Subscriber
+from paramserver.worker.run_identity import REOPENED, reject, resume_is_forced
 from paramserver.worker.spec import check_name
 
 STATE = "paramserver.flower"
@@ -35,6 +36,9 @@ STATE = "paramserver.flower"
 FORMAT = 2
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 RETRY_S = 0.5
+
+_started: set[tuple[str, str]] = set()
+"""The runs that this process has started, by cluster and name. A restart is always another process."""
 
 
 class Durable(Strategy):
@@ -123,7 +127,7 @@ class Durable(Strategy):
         Raises:
             InvalidArgument: An attribute of the strategy or an array cannot be stored.
             FailedPrecondition: The stored run has another strategy, other arrays or more rounds. Or clients failed,
-                and the last round has no result. Or `initial_arrays` is the result of this run, and no round is left.
+                and the last round has no result. Or no round is left, and this is a new trial or phase.
             RankTaken: Another ServerApp is running under this name, or has taken over.
             NonFinite: An aggregate contains NaN or infinity. The previous round stays stored.
             Unavailable: No server responds.
@@ -151,6 +155,7 @@ class Durable(Strategy):
 
             if (first := self._resume(client, about, num_rounds, state, result)) is None:
                 store(first := 0)
+            _started.add((client.cluster, self.name))
             last, failure = first, ""
             for number in range(first, num_rounds + 1):
                 if number > first:
@@ -224,6 +229,12 @@ class Durable(Strategy):
             raise FailedPrecondition(cause, "raise num_rounds, or use another name for a new run")
         assert stored is not None
         arrays = ArrayRecord({key: Array(weights[key]) for key in stored["order"]})
+        if weights.version == num_rounds and not resume_is_forced() and about["initial"] != _digest(arrays):
+            # A setting may change when a run is continued, but without a round to apply it to, this is a new trial.
+            if other := state.other_settings(stored["state"]):
+                reject(self.name, f"it has no round left, and {other[0]} differs")
+            if (client.cluster, self.name) in _started:
+                reject(self.name, REOPENED)
         if stored.get("initial") not in (None, about["initial"]):
             # Other values are usual after a restart, because a model's initialization is often not seeded.
             if weights.version == num_rounds and about["initial"] == _digest(arrays):

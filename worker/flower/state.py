@@ -193,6 +193,12 @@ class StrategyState:
         deleted = [place for path, place in self._places.items() if path not in slots]
         return {"initial": self._initial, "changed": changed, "deleted": deleted, **generators}
 
+    def other_settings(self, stored: Mapping[str, Any]) -> list[str]:
+        """The attributes whose initial values differ from the stored run's, if they are numbers or strings. Arrays and
+        generators are often not seeded."""
+        plain = (path for path, slot in self._slots() if isinstance(slot.values[slot.key], int | float | str | None))
+        return [path for path in plain if self._initial[path] != stored["initial"].get(path, self._initial[path])]
+
     def restore(self, stored: Mapping[str, Any]) -> None:
         owners = self._owners()
         for path, owner, key, data in stored["changed"]:

@@ -32,6 +32,8 @@ from paramserver.worker.lightning import checks, metrics
 from paramserver.worker.lightning.collectives import Collectives
 from paramserver.worker.lightning.progress import Progress
 from paramserver.worker.pytorch.embeddings import check_no_tables
+from paramserver.worker.pytorch.run_facts import data_digest, plain_settings
+from paramserver.worker.run_identity import DATA, RunIdentity
 from paramserver.worker.spec import Asynchronous
 from paramserver.worker.torch import DistributedOptimizer
 
@@ -233,9 +235,30 @@ class ParamServerStrategy(ParallelStrategy):
 
     def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
         assert self._progress is not None
+        if self._begun is None:
+            self._check_run(self._describe_run)
         if self.lightning_module.trainer.current_epoch:
             self._progress.position.before_iterator()
         start(fetcher)
+
+    def _check_run(self, check: Callable[[RunIdentity], None]) -> None:
+        assert self.distributed_optimizer is not None
+        self.distributed_optimizer._participant.check_run(check)
+
+    def _describe_run(self, run: RunIdentity) -> None:
+        trainer = self.lightning_module.trainer
+        for owner in filter(None, (self.lightning_module, trainer.datamodule)):
+            run.note({f"hparams.{key}": value for key, value in plain_settings(owner.hparams).items()})
+        run.note({key: getattr(trainer, key) for key in ("gradient_clip_val", "limit_train_batches")})
+        if not trainer.reload_dataloaders_every_n_epochs:  # otherwise each epoch may have other data
+            loaders = trainer.fit_loop._combined_loader.flattened
+            sizes = [getattr(one, "batch_size", None) for one in loaders]
+            run.expect({DATA: data_digest(*loaders), "the batch size": sizes})
+
+    def on_train_end(self) -> None:
+        """Raises FailedPrecondition if a new run has found the model finished, and has therefore trained nothing."""
+        self._check_run(RunIdentity.check_finished)
+        super().on_train_end()
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
         optimizer, progress, trainer = self.distributed_optimizer, self._progress, self.lightning_module.trainer

@@ -11,11 +11,13 @@ import contextlib
 import functools
 import itertools
 import logging
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import numpy as np
 
+from paramserver.wire.checksum import digest
 from paramserver.wire.listing import listed
 from paramserver.wire.runs import fragment_name
 from paramserver.wire.spec import ModelSpec, TensorSpec
@@ -29,6 +31,7 @@ from paramserver.worker.local_steps.replica import Divisible, Replica, Role
 from paramserver.worker.local_steps.settings import Settings
 from paramserver.worker.local_steps.shared_fragment import SharedFragment
 from paramserver.worker.model import Model
+from paramserver.worker.run_identity import RunIdentity
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.initial import with_values
 from paramserver.worker.shares.share import Share
@@ -39,6 +42,9 @@ PATIENCE_S = 5.0
 """How long local steps wait for an exchange in addition to the grace period, before they continue alongside it."""
 
 log = logging.getLogger("paramserver.diloco")
+
+_joined: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
+"""The run that each network has joined last."""
 
 
 class CountsProcesses(Exception):
@@ -55,6 +61,8 @@ class Run:
         *,
         before_exchange: Callable[[], None],
         after_reset: Callable[[], None],
+        network: object,
+        hyperparameters: Mapping[str, object],
         may_count_processes: bool = False,
     ) -> None:
         """Open the run, join it, and set the replica to its weights.
@@ -62,6 +70,8 @@ class Run:
         Args:
             before_exchange: Raises if the replica can no longer be exchanged.
             after_reset: Discards the state of the inner optimizer.
+            network: The user's module or model.
+            hyperparameters: Those of the local steps, which identify the run.
             may_count_processes: Whether the script may be one of release 0.1.0, whose `min_workers` counted the
                 processes of a DDP group. If so, `CountsProcesses` is raised for a run of that release.
         """
@@ -75,13 +85,21 @@ class Run:
         self.global_step = 0
         self.exchanges = 0
         """How many this worker has begun."""
+        self.position_is_known = _joined.get(network) == settings.name
+        """Whether the script has asked for the run's round, has named the last one, or rejoins with its network."""
+        self._identity: RunIdentity | None = None
+        self._checked = False
         with contextlib.ExitStack() as self._closing:
             group.decide(lambda: self._connect(servers))
             self._connections = Connections(group, self._client if group.leads else servers)
             self._closing.callback(self._connections.close)
             self._open()
+            initial = self._weights_digest()
             self._catch_up(self._fragments)
+            current = initial == self._weights_digest()
+            group.decide(lambda: self._identify(hyperparameters, initial, current))
             self._closing = self._closing.pop_all()
+        _joined[network] = settings.name
 
     # --- opening
 
@@ -132,6 +150,21 @@ class Run:
         self._closing.callback(fragment.close)
         return fragment
 
+    def _weights_digest(self) -> bytes:
+        """Of the smallest matrices, because a process group gathers them."""
+        shapes = {name: self._replica.entries[name].shape for name in self._fragments[0].parameters.values()}
+        names = sorted(shapes, key=lambda name: (len(shapes[name]) < 2, np.prod(shapes[name])))
+        return digest([self._replica.fingerprint(name) for name in names[:3]])
+
+    def _identify(self, hyperparameters: Mapping[str, object], initial: bytes, current: bool) -> None:
+        first, timeout = self._fragments[0], self._settings.timeout
+        self._identity = RunIdentity(
+            self._client, self.models[0], hyperparameters, initial, lambda: current, timeout, lambda: first.round
+        )
+
+    def _check_run(self, check: Callable[[RunIdentity], None]) -> None:
+        self._group.decide(lambda: None if self._identity is None else check(self._identity))
+
     def _match(self) -> dict[str, str] | None:
         """The replica's names for the tensors of the run, if it exists."""
         settings, there = self._settings, len(self._existing)
@@ -179,7 +212,9 @@ class Run:
 
     def stop_at(self, rounds: int) -> None:
         """Contribute to no round from this one on, because no other worker would take part in it."""
-        self._until = rounds
+        if self.round >= rounds:
+            self._check_run(RunIdentity.check_finished)
+        self._until, self.position_is_known = rounds, True
         if self.round >= rounds and self._group.leads:
             log.warning(
                 "nothing to train: run %r is at round %d of %d already. To continue, ask for more rounds; to start "
@@ -215,6 +250,9 @@ class Run:
     def stepped(self) -> None:
         """Count a local step, and make the exchanges that are due."""
         settings = self._settings
+        if not self._checked:
+            self._check_run(lambda run: None if self.position_is_known else run.check_unaware())
+            self._checked = True
         self.global_step += 1
         for fragment in self._fragments:
             fragment.steps += 1
@@ -275,6 +313,8 @@ class Run:
             self._excluded(fragment)
         elif found["counted"]:
             fragment.apply("unsent" if fragment.overdue else settings.alpha)
+            if self._identity is not None:
+                self._identity.stepped()
             if fragment.overdue and realign:
                 self.global_step = due  # the other workers also count from the end of this round
         else:

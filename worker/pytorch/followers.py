@@ -42,6 +42,10 @@ class Follower:
         self.begin, self.epochs, self.enumerate = tracker.begin, tracker.epochs, tracker.enumerate
         self.scalers = tracker.scalers
 
+    @property
+    def epoch(self) -> int:
+        return self._tracker.epoch
+
     def track(self, objects: Mapping[str, Any]) -> bool:
         """Add the objects of this optimizer's own `track()`. Returns False if that call is repeated or late."""
         if self._tracks or self._tracker.begun:

@@ -41,8 +41,8 @@ class GroupModel:
         self.step, self.grad_norm, self.skipped = self._group.decide(state)
 
     def steps(self, until: int) -> Iterator[int]:
-        if self.step >= until and self._model is not None:
-            steps_of(self._model).warn_finished(until, "step")
+        if self.step >= until:
+            self._group.decide(lambda: steps_of(self.real).warn_finished(until, "step"))
         while True:
             self._between_steps()
             if self.step >= until:

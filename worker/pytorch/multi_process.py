@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, cast
 
 import torch
@@ -25,7 +25,7 @@ from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.model import Model, steps_of
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.initial_values import SentByCaller
-from paramserver.worker.pytorch import frozen, group_loading, loading
+from paramserver.worker.pytorch import frozen, group_loading, loading, run_facts
 from paramserver.worker.pytorch.connection import Connection
 from paramserver.worker.pytorch.final_gradients import FinalGradients
 from paramserver.worker.pytorch.gradients import Scaling
@@ -34,8 +34,9 @@ from paramserver.worker.pytorch.group_weights import GroupWeights, module_of
 from paramserver.worker.pytorch.hyperparameters import to_torch
 from paramserver.worker.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.pytorch.participant import Participant
-from paramserver.worker.pytorch.process_group import ProcessGroup, TorchGroup, group_of, is_sharded
+from paramserver.worker.pytorch.process_group import ProcessGroup, TorchGroup, group_of, is_sharded, local_part
 from paramserver.worker.pytorch.settings import Settings
+from paramserver.worker.run_identity import RunIdentity
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.initial import with_values
 from paramserver.worker.shares.steps import SharedSteps
@@ -84,6 +85,7 @@ class MultiProcess(Participant):
         self._asynchronous = isinstance(options.get("mode"), Asynchronous)
         self._in_flight = self._replaying = self._restored = self._warned = False
         with contextlib.ExitStack() as undo:
+            initial = self._weights_digest()
             self._real = self._open(undo, servers, rank=rank, ranks=ranks, **options)
             self._divide()
             undo.callback(lambda: self._steps.close())
@@ -92,6 +94,8 @@ class MultiProcess(Participant):
             self._shared = GroupModel(group, self._real, self.begin_step)
             self.model = self._shared  # type: ignore[assignment]
             self._opened_at = self._shared.step
+            current = all(group.collect(lambda: initial == self._weights_digest()))
+            group.decide(lambda: self._identify(initial, current))
             # A single group has the complete mean, so it may change it. So has each group in asynchronous training.
             watch = overlap and self._shared.ranks > 1 and not self._asynchronous
             self.gradients = FinalGradients(self._weights.parameters, watch=watch)
@@ -135,6 +139,17 @@ class MultiProcess(Participant):
         with_values(self._connections, open_model, weights.values, timeout)
         return models[0] if models else None
 
+    def _weights_digest(self) -> bytes:
+        trained = (one for one in self._weights.parameters.values() if one.requires_grad)
+        return run_facts.weights_digest(local_part(one).detach().requires_grad_() for one in trained)
+
+    def _identify(self, initial: bytes, current: bool) -> None:
+        client, facts = self._connections.client, run_facts.hyperparameters(self.settings.optimizer.param_groups)
+        self._run = RunIdentity(client, self._shared.real, facts, initial, lambda: current, self._timeout)
+
+    def check_run(self, check: Callable[[RunIdentity], None]) -> None:
+        self._group.decide(lambda: check(self._run))
+
     def _divide(self) -> None:
         """Give each process its share of the model that the first one has opened."""
         norms = Norms(self._options.get("clip_norm"), self._options.get("reject_norm"))
@@ -159,6 +174,8 @@ class MultiProcess(Participant):
         self._shared.run(self._warn_if_identical)
         self.gradients.discard()
         self._in_flight, self._replaying, self.started = False, False, True
+        if self._group.leads:
+            self._run.stepped()
         return True
 
     def _submit(self, scaling: Scaling | None) -> None:

@@ -9,6 +9,7 @@ import abc
 import contextlib
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -18,8 +19,10 @@ from paramserver.worker.model import Model, steps_of
 from paramserver.worker.pytorch.final_gradients import FinalGradients
 from paramserver.worker.pytorch.followers import Follower
 from paramserver.worker.pytorch.gradients import Gradients, Scaling
+from paramserver.worker.pytorch.run_facts import data_digest
 from paramserver.worker.pytorch.settings import Settings
 from paramserver.worker.pytorch.tracking import Tracker
+from paramserver.worker.run_identity import DATA, RunIdentity
 
 _threads = threading.local()
 """`open` holds weak references to the participants that a thread has created, in that order."""
@@ -63,6 +66,7 @@ class Participant(abc.ABC):
                 "use a fixed number of ranks, or put all parameters into one optimizer with several groups",
             )
         self._check_before_first_step()
+        self.check_run(RunIdentity.require_hyperparameters)
         follower = Follower(tracker, self._new_tracker({}), self.rewind_to, self.settings.param_groups)
         tracker.add(follower)
         self.tracker = self.gradients.tracker = follower
@@ -76,6 +80,7 @@ class Participant(abc.ABC):
             raise FailedPrecondition("track() was called twice, or after a step", "call it once, before the loop")
         self._check_before_first_step()
         model = self.model
+        self.check_run(lambda run: _check_tracked(run, given))
         tracker = self._new_tracker(given)
         try:
             step, state = tracker.find() or (model.step, None)
@@ -120,6 +125,10 @@ class Participant(abc.ABC):
         """Make the step, or continue it. Returns False if an overflow leaves it out on this rank alone."""
 
     @abc.abstractmethod
+    def check_run(self, check: Callable[[RunIdentity], None]) -> None:
+        """Call `check` in the process that holds the rank, and raise its error in all."""
+
+    @abc.abstractmethod
     def no_sync(self) -> contextlib.AbstractContextManager[None]: ...
 
     @abc.abstractmethod
@@ -155,3 +164,9 @@ class Participant(abc.ABC):
 
     @abc.abstractmethod
     def close(self) -> None: ...
+
+
+def _check_tracked(run: RunIdentity, objects: dict[str, Any]) -> None:
+    run.require_hyperparameters()  # the stored ones are about to replace them
+    if loaders := [one for _, one in sorted(objects.items()) if issubclass(type(one), torch.utils.data.DataLoader)]:
+        run.expect({DATA: data_digest(*loaders)})

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -21,7 +21,7 @@ from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model, steps_of
-from paramserver.worker.pytorch import frozen, loading
+from paramserver.worker.pytorch import frozen, loading, run_facts
 from paramserver.worker.pytorch.connection import Connection
 from paramserver.worker.pytorch.gradients import Gradients, Scaling
 from paramserver.worker.pytorch.hyperparameters import to_torch
@@ -34,6 +34,7 @@ from paramserver.worker.pytorch.tracking import Tracker
 from paramserver.worker.pytorch.transfer import Transfer
 from paramserver.worker.pytorch.ungrouped import Ungrouped
 from paramserver.worker.pytorch.weights import Weights, named_groups
+from paramserver.worker.run_identity import RunIdentity
 from paramserver.worker.spec import Asynchronous
 from paramserver.worker.tensors import Tensors
 
@@ -86,11 +87,15 @@ class SingleProcess(Participant):
             if settings.grouped:
                 names = self._weights.frozen()
                 self._weights.keep_local(frozen.local_names(self.client, options["name"], names, store_frozen, timeout))
+            initial = run_facts.weights_digest(self._weights.parameters.values())
             self.model = self._open_model(**options)
             undo.callback(self.model.close)
             self._steps = steps = steps_of(self.model)
             self.transfer = Transfer(self.model, self._weights, options, timeout)
             self._opened_at = self.model.step
+            current = initial == run_facts.weights_digest(self._weights.parameters.values())
+            facts = run_facts.hyperparameters(settings.optimizer.param_groups if settings.grouped else ())
+            self._run = RunIdentity(self.client, self.model, facts, initial, lambda: current, timeout)
             watch = overlap and not self._asynchronous and (steps.preparer.piecewise or settings.grouped)
             parts = steps, self._weights.parameters, self._tables, settings, self.transfer.out
             if watch and options.get("local_update"):
@@ -156,6 +161,7 @@ class SingleProcess(Participant):
         gradients.done()
         self._warn_if_identical()
         self.started = True
+        self._run.stepped()
         return True
 
     def _submit(self, scaling: Scaling | None, timeout: float | None) -> Future[Tensors] | None:
@@ -223,6 +229,9 @@ class SingleProcess(Participant):
         return rows
 
     # --- resuming
+
+    def check_run(self, check: Callable[[RunIdentity], None]) -> None:
+        check(self._run)
 
     def _new_tracker(self, objects: dict[str, Any]) -> Tracker:
         beginning = self._check_before_first_step

@@ -104,6 +104,10 @@ class Tracker:
     def _loaders(self) -> list[TrackedLoader]:
         return [loader for state in self._states for loader in state.loaders]
 
+    @property
+    def epoch(self) -> int:
+        return self._epoch
+
     def announce(self) -> None:
         """Name the tracked objects in every step, so that ranks that track others are rejected."""
         self._steps.announce(self.state.names)

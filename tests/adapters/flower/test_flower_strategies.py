@@ -245,6 +245,10 @@ def test_a_finished_run_can_be_extended_with_other_settings(servers, caplog):
     assert "strategy.eta differs" in caplog.text
 
 
+STARTED = "paramserver.worker.flower.durable._started"
+"""A new process has started no run."""
+
+
 def test_a_second_phase_under_the_same_name_is_rejected(client):
     durable = Durable(flwr.FedAvg(), "phases", servers=client)
     first = durable.start(Grid(), regression.initial(), 1, train_config=ConfigRecord({"lr": 0.05}))
@@ -253,13 +257,23 @@ def test_a_second_phase_under_the_same_name_is_rejected(client):
     assert start(durable, arrays=first.arrays, rounds=2)[0] == start(flwr.FedAvg(), rounds=2)[0]
 
 
-def test_other_initial_values_are_ignored_with_a_warning(client, caplog):
+def test_other_initial_values_are_ignored_with_a_warning(client, caplog, monkeypatch):
     other = ArrayRecord({**regression.initial(), "w": Array(np.ones(8, np.float32))})
     for arrays, rounds, warns in (None, 1, False), (other, 1, True), (other, 2, True), (None, 2, False):
         caplog.clear()
+        monkeypatch.setattr(STARTED, set())
         found = start(Durable(flwr.FedAvg(), "trials", servers=client), arrays=arrays, rounds=rounds)
         assert found[0] == start(flwr.FedAvg(), rounds=rounds)[0]
         assert ("Ignoring initial_arrays" in caplog.text) == warns
+
+
+def test_a_trial_does_not_inherit_a_finished_run(client, monkeypatch):
+    start(Durable(flwr.FedAdam(eta=0.1), "sweep", servers=client), rounds=1)
+    with pytest.raises(FailedPrecondition, match="this process has opened it before"):
+        start(Durable(flwr.FedAdam(eta=0.1), "sweep", servers=client), rounds=1)
+    monkeypatch.setattr(STARTED, set())
+    with pytest.raises(FailedPrecondition, match=r"strategy\.eta differs"):
+        start(Durable(flwr.FedAdam(eta=0.2), "sweep", servers=client), rounds=1)
 
 
 def test_another_strategy_or_other_arrays_are_rejected_and_change_nothing(client):
@@ -336,9 +350,9 @@ def test_a_new_initial_value_that_the_run_has_changed_is_reported(client, caplog
             return super().configure_train(*arguments)
 
     first, resumed = Decaying(1.0), Decaying(0.001)
-    for strategy in (first, resumed):
-        start(Durable(strategy, "decaying", servers=client))
-    assert resumed.rate == first.rate
+    for rounds, strategy in enumerate((first, resumed), 1):
+        start(Durable(strategy, "decaying", servers=client), rounds=rounds)
+    assert resumed.rate == first.rate / 2
     assert "strategy.rate has a new initial value, which is ignored" in caplog.text
 
 

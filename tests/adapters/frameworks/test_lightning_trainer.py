@@ -19,6 +19,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lightning import ParamServerStrategy
 from paramserver.worker.lightning.checks import check_checkpoint
 from tests.adapters.frameworks.lightning_job import Classifier, History, Kill, Samples
+from tests.adapters.new_process import new_process
 from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM
@@ -171,6 +172,28 @@ def test_a_finished_run_is_unchanged_by_fit_and_can_be_extended(servers, tmp_pat
     assert_identical(extended, expected)
     with pytest.raises(errors.FailedPrecondition, match="beyond max_steps or max_epochs"):
         run.fit(max_epochs=2)
+
+
+def test_a_fold_or_trial_does_not_inherit_an_earlier_run(servers, tmp_path, monkeypatch):
+    class Unseeded(Module):
+        def __init__(self, smoothing=0.0):
+            torch.seed()
+            super().__init__()
+            self.save_hyperparameters({"smoothing": smoothing})
+
+    run = Run(servers, tmp_path, max_epochs=1)
+    new_process(monkeypatch)
+    expected = run.fit(module=Unseeded)["weights"]
+    with pytest.raises(errors.FailedPrecondition, match="this process has opened it before"):
+        run.fit(module=Unseeded)
+    new_process(monkeypatch)
+    with pytest.raises(errors.FailedPrecondition, match=r"hparams\.smoothing was 0\.0 and is now 0\.1"):
+        run.fit(module=lambda: Unseeded(0.1))
+    new_process(monkeypatch)
+    assert_identical(run.fit(module=Unseeded)["weights"], expected)
+    run.loader = lambda: DataLoader(Samples(19), batch_size=4, shuffle=True)
+    with pytest.raises(errors.FailedPrecondition, match="the training data differs"):
+        run.fit(module=Unseeded, max_epochs=2)
 
 
 def test_ckpt_path_must_be_of_the_servers_step(servers, tmp_path):

@@ -12,6 +12,7 @@ import paramserver
 import paramserver.keras
 from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite, SpecMismatch
 from paramserver.lab.cluster import Cluster
+from tests.adapters.new_process import new_process
 
 X = 3 + np.random.default_rng(0).standard_normal((64, 5), np.float32)
 Y = X[:, :1] * 2
@@ -67,8 +68,9 @@ def test_the_run_averages_weights_and_statistics_with_another_worker(run, client
 
 
 @pytest.mark.parametrize("steps_per_execution", [1, 2])
-def test_fit_stops_at_the_last_round_and_a_new_model_resumes(run, client, steps_per_execution):
+def test_fit_stops_at_the_last_round_and_a_new_model_resumes(run, client, steps_per_execution, monkeypatch):
     def fitted(seed, rounds):
+        new_process(monkeypatch)
         model = model_of(seed, steps_per_execution=steps_per_execution)
         diloco = paramserver.keras.DiLoCo(sync_every=4, rounds=rounds, **run)
         model.fit(X, Y, epochs=100, callbacks=[diloco], **FIT)
@@ -85,6 +87,24 @@ def test_fit_stops_at_the_last_round_and_a_new_model_resumes(run, client, steps_
     assert_close(reader, plain.get_weights())
     with pytest.raises(InvalidArgument, match="do not fit the model"):
         paramserver.keras.set_weights(reader, {"0.kernel": np.zeros(3)})
+
+
+@pytest.mark.parametrize("rounds", [1, None])
+def test_a_fold_or_trial_does_not_inherit_an_earlier_run(run, rounds, monkeypatch):
+    def fit(model):
+        diloco = paramserver.keras.DiLoCo(sync_every=2, rounds=rounds, **run)
+        try:
+            model.fit(X[:24], Y[:24], callbacks=[diloco], **FIT)
+        finally:
+            diloco.close()
+
+    fit(first := model_of())
+    fit(first)
+    with pytest.raises(FailedPrecondition, match="this process has opened it before"):
+        fit(model_of())
+    new_process(monkeypatch)
+    with pytest.raises(FailedPrecondition, match=r"momentum was 0\.0 and is now 0\.5"):
+        fit(model_of(optimizer=keras.optimizers.SGD(0.01, momentum=0.5)))
 
 
 def test_a_short_last_execution_counts_only_its_batches(run):

@@ -17,6 +17,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import DiLoCo
 from paramserver.worker.errors import InvalidArgument
+from tests.adapters.new_process import new_process
 from tests.adapters.torch.kit import loss_of, net_of, values
 from tests.process.small import SMALL
 
@@ -123,8 +124,9 @@ def test_local_sgd_of_one_worker_is_plain_training(cluster: Cluster) -> None:
     assert away(found[0], values(net)) < 1e-6
 
 
-def test_a_run_that_has_made_its_rounds_says_so(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_run_that_has_made_its_rounds_says_so(cluster: Cluster, caplog: Any, monkeypatch: Any) -> None:
     for expected in (2 * H, 0):
+        new_process(monkeypatch)
         assert "nothing to train" not in caplog.text
         net = net_of(seed=0)
         inner, made = inner_of(net), 0

@@ -310,6 +310,8 @@ class FakeCluster:
                 return self._describe_cluster(node)
             if method is Method.STATUS:
                 return pb.NodeStatus(node=node)
+            if method in (Method.GET_STATE, Method.PUT_STATE):
+                raise Refusal(Reason.CONFLICT, "an older server keeps no records", code="UNIMPLEMENTED")
             if self.leaders[0][0] != node:
                 raise self.not_leader(0)
             if method is Method.OPEN_SESSION:

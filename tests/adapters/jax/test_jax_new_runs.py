@@ -1,0 +1,34 @@
+"""A fold or a trial that reuses a name is rejected, and a restart is not."""
+
+import numpy as np
+import pytest
+
+import paramserver
+import paramserver.jax
+from paramserver.errors import FailedPrecondition
+from paramserver.lab.cluster import Cluster
+from tests.adapters.new_process import new_process
+
+
+def test_a_fold_or_trial_does_not_inherit_an_earlier_run(monkeypatch):
+    def trial(initial, steps=2):
+        params = {"w": np.full(3, initial, np.float32)}
+        with paramserver.connect(cluster.endpoints, timeout=100) as client:
+            optimizer = paramserver.jax.optimizer(client, "folds", paramserver.sgd(1.0))
+            state = optimizer.init(params)
+            for _ in optimizer.model.steps(steps):
+                _, state = optimizer.step({"w": np.ones(3, np.float32)}, state)
+            return optimizer.pull()["w"].tolist()
+
+    with Cluster(1) as cluster:
+        new_process(monkeypatch, "0")
+        assert trial(0) == [-2] * 3
+        with pytest.raises(FailedPrecondition, match="this process has opened it before"):
+            trial(0)
+        with pytest.raises(FailedPrecondition, match="the initialization differs"):
+            trial(1, steps=3)
+        new_process(monkeypatch, "1")
+        with pytest.raises(FailedPrecondition, match="the command line differs"):
+            trial(0)
+        new_process(monkeypatch, "0")
+        assert trial(1, steps=3) == [-3] * 3, "a restart may have other initial weights"

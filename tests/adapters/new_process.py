@@ -1,0 +1,11 @@
+"""Makes the test's process look like a new process of a script, to the code that tells restarts from new runs."""
+
+import sys
+
+from paramserver.worker import run_identity
+
+
+def new_process(monkeypatch, *arguments):
+    monkeypatch.setattr(run_identity, "_openings", run_identity._Openings())
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", "/home/user/train.py", raising=False)
+    monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
