@@ -95,6 +95,7 @@ nav:
           - guide/pytorch.md
       - guide/collectives.md
           - guide/slow-links.md
+          - guide/recipes.md
           - guide/transformers.md
       - guide/accelerate.md
           - guide/lightning.md
@@ -106,6 +107,7 @@ nav:
           - guide/libraries.md
       - Training:
           - guide/launch.md
+          - guide/resuming.md
           - guide/machines.md
           - guide/checkpoints.md
           - guide/learning-rate.md

@@ -55,6 +55,8 @@ EXAMPLES = (
     Example("embed_torch", "A CNN with [PyTorch](guide/pytorch.md).", 2, "torch", result="digest"),
     Example("finetune_gpt2", "DistilGPT2 with the [Hugging Face Trainer](guide/transformers.md).", 2, "transformers",
             "--steps 5 --batch-size 1", "train_loss"),
+    Example("sft_lora", "SmolLM2 with [TRL and LoRA](guide/transformers.md#trl-and-other-subclasses), which need "
+            "`pip install trl peft`.", 2, "transformers", "--steps 6 --batch-size 1", "train_loss"),
     Example("embed_jax", "A [JAX](guide/jax.md) loop whose optimizer runs on the servers.", 2, "jax"),
     Example("embed_launch", "A NumPy loop for any number of ranks under the [launcher](guide/launch.md).", 4),
     Example("embed_numpy", "A [NumPy loop](guide/client.md) that manages its own session.", 2, "", f"{SERVERS} $RANK"),

@@ -4,8 +4,8 @@ import ast
 from pathlib import Path
 
 WORKER = Path(__file__).resolve().parents[2] / "worker"
-ADAPTERS = ("aio.py", "diloco.py", "jax.py", "keras.py", "link.py", "torch.py", "transformers.py")
-PACKAGES = ("flower", "lightning", "local_steps", "pytorch")
+ADAPTERS = ("aio.py", "diloco.py", "jax.py", "keras.py", "link.py", "run_identity.py", "torch.py")
+PACKAGES = ("flower", "lightning", "local_steps", "pytorch", "transformers")
 MODEL = ("model.py", "model_gather.py", "model_handle.py", "model_pull.py", "model_rounds.py", "model_steps.py")
 
 

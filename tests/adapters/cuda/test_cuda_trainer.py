@@ -1,11 +1,14 @@
 """The Trainer for Transformers on the device of its local rank."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import torch
 import transformers
 
 import paramserver.transformers
-from tests.adapters.devices import DEVICE
+from paramserver.torch import DistributedOptimizer
+from tests.adapters.devices import COUNT, DEVICE
 from tests.adapters.frameworks.test_transformers import rows, tiny
 
 
@@ -36,3 +39,38 @@ def test_it_matches_the_stock_trainer_and_resumes_exactly(servers, tmp_path, mon
     resumed, resumed_losses = train(paramserver.transformers, tmp_path / "interrupted", servers=servers)
     assert resumed_losses == losses
     torch.testing.assert_close(resumed.state_dict(), intact.state_dict(), rtol=0, atol=0)
+
+
+def test_a_rank_without_local_rank_counts_the_labels_of_all_ranks(servers, tmp_path, monkeypatch):
+    """It uses DataParallel, which is not simulated, so the test ends before the forward pass."""
+
+    class Counting(paramserver.transformers.Trainer):
+        def training_step(self, model, inputs, num_items_in_batch=None):
+            raise InterruptedError(inputs["labels"].ne(-100).sum().item(), num_items_in_batch.tolist())
+
+    def other_rank():
+        with DistributedOptimizer(adamw, net, name="machine", servers=servers, rank=1, ranks=2) as optimizer:
+            optimizer.model.gather(torch.tensor(7), step=0, key="accelerator 1")
+
+    def trainer_of(net):
+        return Counting(net, args, train_dataset=rows(20), name="machine", servers=servers)
+
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.delenv("LOCAL_RANK", raising=False)
+    args = paramserver.transformers.TrainingArguments(str(tmp_path), per_device_train_batch_size=1)
+    trainer, net = trainer_of(tiny(0.0)), tiny(0.0)
+    adamw = trainer_of(net).create_optimizer()
+    with ThreadPoolExecutor(1) as pool, pytest.raises(InterruptedError) as stopped:  # noqa: PT012
+        pool.submit(other_rank)
+        trainer.train()
+    own, counts = stopped.value.args
+    assert torch.tensor(counts).flatten().tolist() == [(own + 7) / (2 if COUNT > 1 else 1)] * COUNT
+
+
+def test_other_accelerators_use_the_device_of_the_local_rank(tmp_path, monkeypatch):
+    chosen = []
+    monkeypatch.setattr(transformers.training_args, "is_torch_xpu_available", lambda: True)
+    monkeypatch.setattr(torch.xpu, "device_count", lambda: 4)
+    monkeypatch.setattr(torch.xpu, "set_device", chosen.append)
+    monkeypatch.setenv("LOCAL_RANK", "2")
+    assert paramserver.transformers.TrainingArguments(str(tmp_path)).device == chosen[-1] == torch.device("xpu:2")

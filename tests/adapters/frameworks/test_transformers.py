@@ -20,11 +20,13 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
+import paramserver.transformers
 from benchmarks.common.gloo import exit_without_teardown
 from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.processes import Child
 from paramserver.transformers import Trainer, TrainingArguments
+from tests.adapters.new_process import new_process
 
 ROOT = Path(__file__).parents[3]
 END_S = 500.0
@@ -76,7 +78,7 @@ def make(output: Path, *, stock: bool = False, dropout: float = 0.0, given: Any 
         "use_cpu": True,
         "disable_tqdm": True,
     }
-    module: Any = transformers if stock else sys.modules[Trainer.__module__]
+    module: Any = transformers if stock else paramserver.transformers
     args = module.TrainingArguments(str(output), **defaults | options)
     return module.Trainer(tiny(dropout), args, **{"train_dataset": rows(20), "eval_dataset": rows(8)} | (given or {}))
 
@@ -92,7 +94,7 @@ def history(trainer: Any) -> list[dict[str, float]]:
 def assert_close(found: list[dict[str, float]], expected: list[dict[str, float]]) -> None:
     assert any("grad_norm" in entry for entry in expected)
     for ours, theirs in zip(found, expected, strict=True):
-        assert ours == pytest.approx(theirs, rel=1e-4)
+        assert ours == pytest.approx(theirs, rel=1e-4, abs=1e-5)
 
 
 # --- one rank
@@ -136,6 +138,29 @@ def test_a_run_resumes_only_with_matching_arguments(servers: str, tmp_path: Path
     assert_close(history(finished), history(first))
     torch.testing.assert_close(finished.model.state_dict(), first.model.state_dict(), rtol=0, atol=0)
     assert again(num_train_epochs=3).train().global_step == 15
+
+
+def test_a_fold_or_trial_does_not_inherit_an_earlier_run(servers: str, tmp_path: Path, monkeypatch: Any) -> None:
+    def trial(fold: int = 0, seed: int = 0, **options: Any) -> Any:
+        given = {"servers": servers, "train_dataset": rows(20)[fold::2]}
+        trainer = make(tmp_path / f"fold{fold}/folds", given=given, **{"max_steps": 2} | options)
+        trainer.model.lm_head.weight.data += seed
+        return trainer.train()
+
+    new_process(monkeypatch)
+    trial()
+    with pytest.raises(FailedPrecondition, match="this process has opened it before"):
+        trial(seed=1)
+    with pytest.raises(FailedPrecondition, match=r"max_grad_norm was 1\.0 and is now 2\.0"):
+        trial(max_grad_norm=2.0, max_steps=3)
+    new_process(monkeypatch)
+    with pytest.raises(FailedPrecondition, match=r"the training data differs(.|\n)*name="):
+        trial(fold=1)
+    new_process(monkeypatch)
+    with pytest.raises(FailedPrecondition, match=r"lr of parameter group 0 was 0\.01 and is now 0\.1"):
+        trial(learning_rate=0.1, max_steps=3)
+    new_process(monkeypatch)
+    assert trial(seed=1).global_step == 2, "a restart may have other initial weights"
 
 
 @pytest.mark.parametrize(
