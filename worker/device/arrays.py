@@ -1,10 +1,10 @@
 """Reads gradients from arrays of other libraries, and writes weights into them.
 
-A NumPy array is used as it is. A CuPy array is copied from its device. Everything else that supports DLPack (PyTorch,
-JAX, TensorFlow, ...) is read in place if it is in host memory, and through CuPy if it is on a CUDA device. NumPy has no
-type for bfloat16: it is converted to float32 when it is read, and weights are rounded to it when they are written. Only
-CuPy is ever imported, and only for an array on a device. Invariant: an array that cannot be used raises InvalidArgument
-with the tensor's name. Must not know: layouts, servers.
+A NumPy array is used as it is. CuPy and PyTorch copy their own arrays from a device. Everything else that supports
+DLPack (JAX, TensorFlow, ...) is read in place if it is in host memory, and through CuPy if it is on a CUDA device.
+NumPy has no type for bfloat16: it is converted to float32 when it is read, and weights are rounded to it when they are
+written. Only CuPy is ever imported, and only for an array on a device. Invariant: an array that cannot be used raises
+InvalidArgument with the tensor's name. Must not know: layouts, servers.
 """
 
 from __future__ import annotations
@@ -83,6 +83,14 @@ def _lacks_storage(tensor: Any) -> bool:
         return True
 
 
+def bytes_of(tensor: Any) -> Any:
+    """The bytes of a dense PyTorch tensor in logical order, as a flat uint8 tensor that may share its memory."""
+    flat = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
+    if flat.stride(0) != 1:  # `contiguous()` ignores the stride of a single element, but `view` does not.
+        flat = flat.new_empty(flat.shape).copy_(flat)
+    return flat.view(sys.modules["torch"].uint8)
+
+
 def on_host(arrays: Mapping[str, Any], what: str = "gradients") -> Mapping[str, Any]:
     """The same names with NumPy arrays; the mapping itself if all are. Arrays in host memory are not copied, except
     those of bfloat16. Raises InvalidArgument."""
@@ -109,6 +117,9 @@ def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
     if is_cupy(value):
         return _copied(name, value), False
     check_plain(name, value)
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(value, torch.Tensor) and not value.is_cpu:
+        value = value.cpu()  # PyTorch copies from any of its devices, without CuPy.
     try:
         if hasattr(value, "__dlpack__"):
             return _exchanged(name, value)

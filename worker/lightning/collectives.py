@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from lightning.fabric.utilities.apply_func import apply_to_collection
 
 from paramserver.wire.optimizers import sgd
 from paramserver.worker.client import Client
@@ -27,6 +28,7 @@ from paramserver.worker.pytorch.settings import RESTART_TIMEOUT_S
 log = logging.getLogger("paramserver")
 
 SUFFIX = ".lightning"
+_ON_DEVICE = "paramserver.on_device"
 
 _calls: Counter[tuple[str, str]] = Counter()
 """By model and place: the calls outside the training loop. All Trainers of a process share the count."""
@@ -87,6 +89,7 @@ class Collectives:
 
     def check_repeated(self, own: Any, stored: Any, *, strict: bool) -> None:
         """Report a stored value that differs from this rank's. `strict`: raise FailedPrecondition, do not warn."""
+        own = apply_to_collection(own, torch.Tensor, lambda tensor: tensor.detach().cpu())
         if _similar(own, stored):
             return
         cause = f"a collective call of {self._name!r} repeats a call of an earlier run and uses the stored value "
@@ -94,6 +97,21 @@ class Collectives:
         if strict:
             raise FailedPrecondition(cause, "to evaluate other data or code, use a strategy with a new name")
         log.warning("%s", cause)
+
+
+def with_devices(value: Any) -> Any:
+    """The value of a broadcast, which also records which of its tensors are not on the CPU, if any."""
+    marks: list[bool] = []
+    apply_to_collection(value, torch.Tensor, lambda tensor: marks.append(not tensor.is_cpu))
+    return {_ON_DEVICE: marks, "value": value} if any(marks) else value
+
+
+def on_device(received: Any, device: torch.device) -> Any:
+    """The value that was given to `with_devices`. The tensors that were not on the sender's CPU are on `device`."""
+    if not (isinstance(received, dict) and _ON_DEVICE in received):
+        return received
+    marks = iter(received[_ON_DEVICE])
+    return apply_to_collection(received["value"], torch.Tensor, lambda one: one.to(device) if next(marks) else one)
 
 
 def _similar(own: Any, stored: Any) -> bool:
@@ -104,4 +122,4 @@ def _similar(own: Any, stored: Any) -> bool:
             return False
     if own.shape != stored.shape or own.dtype != stored.dtype:
         return False
-    return torch.allclose(own.cpu(), stored, rtol=1e-3 * own.is_floating_point(), atol=1e-6, equal_nan=True)
+    return torch.allclose(own, stored, rtol=1e-3 * own.is_floating_point(), atol=1e-6, equal_nan=True)

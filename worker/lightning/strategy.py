@@ -26,10 +26,11 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from paramserver.wire.checksum import digest
 from paramserver.worker.client import Client
+from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.lightning import checks, metrics
-from paramserver.worker.lightning.collectives import Collectives
+from paramserver.worker.lightning.collectives import Collectives, on_device, with_devices
 from paramserver.worker.lightning.progress import Progress
 from paramserver.worker.pytorch.embeddings import check_no_tables
 from paramserver.worker.pytorch.run_facts import data_digest, plain_settings
@@ -165,7 +166,7 @@ class ParamServerStrategy(ParallelStrategy):
 
     def _check_same_weights(self) -> None:
         parameters = self.lightning_module.parameters()
-        own = digest(one.detach().cpu().reshape(-1).view(torch.uint8).numpy().data for one in parameters).hex()
+        own = digest(bytes_of(one.detach().cpu()).numpy().data for one in parameters).hex()
         if len(set(self._collectives.outside_steps(f"{self._phase}/weights", own))) > 1:
             raise FailedPrecondition(
                 "the ranks have different weights to evaluate",
@@ -313,14 +314,14 @@ class ParamServerStrategy(ParallelStrategy):
             src: the rank whose value is sent.
 
         Returns:
-            The value of `src`.
+            The value of `src`. Its tensors that were on an accelerator are on this worker's device.
 
         Raises:
             InvalidArgument: the value is too large or has another type.
             DeadlineExceeded: a rank did not make the call.
         """
-        values = self._gather("broadcast", obj if self._rank == src else None)
-        value = obj if values is None else values[src]
+        values = self._gather("broadcast", with_devices(obj) if self._rank == src else None)
+        value = obj if values is None else on_device(values[src], self.root_device)
         return value.to(obj.device) if torch.is_tensor(value) and torch.is_tensor(obj) else value
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:

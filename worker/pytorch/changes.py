@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import torch
 
-from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.fingerprint import Fingerprint, differing, fingerprints, was_moved
 from paramserver.worker.pytorch.process_group import local_part
 
 log = logging.getLogger("paramserver")
@@ -48,14 +48,27 @@ class Changes:
 
     def accept(self, names: Iterable[str]) -> None:
         """Treat the current values of these tensors as the servers'."""
-        for name in names:
-            self._known[name] = fingerprint(local_part(self._tensor(name)))
+        for name, known in fingerprints(self._parts(names)).items():
+            self._known[name] = known
             self._resting.pop(name, None)
             self.found.discard(name)
 
     def among(self, names: Iterable[str]) -> list[str]:
-        """Those of the tensors that have changed."""
-        changed = [name for name in names if self._differs(name)]
+        """Those of the tensors that have changed. The host waits at most twice per device."""
+        parts = self._parts(names)
+        resting = parts.keys() & self._resting.keys() - self.found
+        looks_same = self._looking_same(resting)
+        checked = {name: part for name, part in parts.items() if name not in looks_same or name in self._due}
+        changed = differing(self._known, checked)
+        for name in looks_same.intersection(changed) if len(self._due) < len(self._turns) else ():
+            log.warning(
+                "frozen parameter %r was changed through .data, possibly several steps ago, and the servers and other "
+                "ranks did not have the change until now; change the parameter itself under torch.no_grad()",
+                name,
+            )
+        moved = {name for name, part in checked.items() if was_moved(self._known[name], part)}
+        self._known |= fingerprints(self._parts(moved.difference(changed)))
+        self._resting |= self._glances(resting.difference(looks_same, changed))
         self.found.update(changed)
         self.unsettle(changed)
         return changed
@@ -69,8 +82,8 @@ class Changes:
     def begin_step(self, resting: Collection[str]) -> None:
         """Name the resting tensors. Those that are new among them must have been accepted or checked just now."""
         self._unsettled = {name: left - 1 for name, left in self._unsettled.items() if left > 1}
-        before = self._resting
-        self._resting = {name: before.get(name) or _glance(self._tensor(name)) for name in resting}
+        glances = self._resting | self._glances([name for name in resting if name not in self._resting])
+        self._resting = {name: glances[name] for name in resting}
         waiting = [name for name in self._turns if name in self._resting]
         self._turns = deque(dict.fromkeys([*waiting, *self._resting]))
         self._due, self._credit = set(), self._credit + FULL_CHECK_BYTES
@@ -83,31 +96,27 @@ class Changes:
             self._turns.rotate(-1)
         self._credit = 0
 
-    def _differs(self, name: str) -> bool:
-        tensor, before = self._tensor(name), self._resting.get(name)
-        if before is None or name in self.found:
-            return not same(self._known[name], fingerprint(local_part(tensor)))
-        now = _glance(tensor)
-        looks_same = now.identity == before.identity and same(now.sample, before.sample)
-        if looks_same and name not in self._due:
-            return False
-        if same(self._known[name], fingerprint(local_part(tensor))):
-            self._resting[name] = now
-            return False
-        if looks_same and len(self._due) < len(self._turns):
-            log.warning(
-                "frozen parameter %r was changed through .data, possibly several steps ago, and the servers and other "
-                "ranks did not have the change until now; change the parameter itself under torch.no_grad()",
-                name,
-            )
-        return True
+    def _parts(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
+        return {name: local_part(self._tensor(name)) for name in names}
+
+    def _glances(self, names: Collection[str]) -> dict[str, _Glance]:
+        samples = fingerprints({name: _sample(self._tensor(name)) for name in names})
+        return {name: _Glance(_identity(self._tensor(name)), samples[name]) for name in names}
+
+    def _looking_same(self, resting: Iterable[str]) -> set[str]:
+        names = [name for name in resting if _identity(self._tensor(name)) == self._resting[name].identity]
+        known = {name: self._resting[name].sample for name in names}
+        return known.keys() - differing(known, {name: _sample(self._tensor(name)) for name in names})
 
 
-def _glance(tensor: torch.Tensor) -> _Glance:
+def _identity(tensor: torch.Tensor) -> tuple[object, ...]:
+    local, version = local_part(tensor), 0 if tensor.is_inference() else tensor._version
+    return version, local.data_ptr(), local.dtype, local.shape, local.stride()
+
+
+def _sample(tensor: torch.Tensor) -> torch.Tensor:
     local = local_part(tensor).detach()
     span = 1 + sum((size - 1) * stride for size, stride in zip(local.shape, local.stride(), strict=True))
     stride = span // SAMPLE_ELEMENTS | 1  # odd, so that the sample does not lie in a few columns
     sample = local.as_strided((-(-span // stride),), (stride,)) if local.numel() else local
-    version = 0 if tensor.is_inference() else tensor._version
-    identity = version, local.data_ptr(), local.dtype, local.shape, local.stride()
-    return _Glance(identity, fingerprint(sample.clone(memory_format=torch.contiguous_format)))
+    return sample.clone(memory_format=torch.contiguous_format)

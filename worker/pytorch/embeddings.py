@@ -25,6 +25,7 @@ from paramserver.wire.tables.keys import HASH, Distinct, Hashes, distinct, hashe
 from paramserver.wire.tables.optimizers import RowOptimizer
 from paramserver.wire.tables.spec import ADMIT_AFTER_MAX, TableSpec
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.pytorch.staging import to_device
 from paramserver.worker.table_spec import table
 
 PLACEHOLDER = "touched"
@@ -147,10 +148,10 @@ class TableModule(torch.nn.Module):
         unstored = self._unstored_padding
         if padding is not None and (unstored is None or np.array_equal(rows[padding], unstored)):
             rows[padding] = 0
-        values = torch.from_numpy(rows).to(self.touched.device, self.touched.dtype)
+        values = to_device(torch.from_numpy(rows), self.touched.device, self.touched.dtype)
         if self._notify is not None and self.touched.requires_grad and torch.is_grad_enabled():
             values = _Rows.apply(self.touched, values, lambda gradient: self._add(found, padding, gradient))
-        return torch.from_numpy(found.inverse).to(keys.device, keys.dtype).view(keys.shape), values, padding
+        return to_device(torch.from_numpy(found.inverse), keys.device, keys.dtype).view(keys.shape), values, padding
 
     @torch.no_grad()
     def _add(self, keys: Distinct, padding: int | None, gradient: torch.Tensor) -> None:
@@ -164,9 +165,8 @@ class TableModule(torch.nn.Module):
                 hashes, places = np.unique(np.concatenate([self._hashes, hashes]), return_inverse=True)
                 counts = np.bincount(places, np.concatenate([self._counts, counts])).astype(np.int64)
                 total = gradient.new_zeros((len(hashes), self.embedding_dim))
-                gradient = total.index_add_(
-                    0, torch.from_numpy(places).to(total.device), torch.cat([earlier, gradient])
-                )
+                indexes = to_device(torch.from_numpy(places), total.device)
+                gradient = total.index_add_(0, indexes, torch.cat([earlier, gradient]))
             self.touched.grad = None
             self.touched.data = gradient.new_zeros(()).expand(gradient.shape)  # `grad` must have the same shape
             self.touched.grad = gradient.contiguous()
@@ -182,14 +182,9 @@ class TableModule(torch.nn.Module):
             return gradient[:0]
         return gradient
 
-    def _batch(self) -> Batch | None:
-        if (gradient := self._gradient()) is None:
-            return None
-        hashes, counts, rows = (
-            self._hashes,
-            self._counts,
-            gradient.detach().to("cpu", torch.float32).contiguous().numpy(),
-        )
+    def _batch(self, gradient: torch.Tensor) -> Batch:
+        """`gradient` is the result of `_gradient`, in host memory."""
+        hashes, counts, rows = self._hashes, self._counts, gradient.float().contiguous().numpy()
         if self.padding_idx is not None and self._expires:  # a zero gradient keeps its row from expiring
             padding = hashed(np.array([self.padding_idx]))
             at = hashes.searchsorted(padding)

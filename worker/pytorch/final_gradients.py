@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 
 from paramserver.worker.errors import FailedPrecondition
-from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.fingerprint import Fingerprint, differing, fingerprints
 from paramserver.worker.pytorch.followers import Follower
 from paramserver.worker.pytorch.gradients import CHANGED
 from paramserver.worker.pytorch.process_group import local_part
@@ -35,23 +35,26 @@ class FinalGradients:
             queue(lambda: queue(self._remember))  # queued from a callback, it runs after those of DDP and FSDP2
 
     def _remember(self) -> None:
-        gradients = {name: one.grad for name, one in self._parameters.items() if one.grad is not None}
-        self._seen = {name: (one._version, fingerprint(local_part(one).to_dense())) for name, one in gradients.items()}
+        gradients = self._gradients(self._parameters)
+        known = fingerprints({name: local_part(one).to_dense() for name, one in gradients.items()})
+        self._seen = {name: (one._version, known[name]) for name, one in gradients.items()}
+
+    def _gradients(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
+        return {name: gradient for name in names if (gradient := self._parameters[name].grad) is not None}
 
     def check_unchanged(self, *, unscaled: bool) -> None:
         """As `Gradients.check_unchanged`."""
-        for name, (version, known) in self._seen.items():
-            gradient = self._parameters[name].grad
-            if gradient is None:
-                continue
-            if gradient._version != version or not (
-                unscaled or same(known, fingerprint(local_part(gradient).to_dense()))
-            ):
-                raise FailedPrecondition(
-                    f"tensor {name!r}: its gradient was changed between backward() and step(), for example by "
-                    "clip_grad_norm_(), before it was averaged with the other groups; nothing was applied",
-                    CHANGED,
-                )
+        gradients = self._gradients(self._seen)
+        changed = [name for name, one in gradients.items() if one._version != self._seen[name][0]]
+        if not (changed or unscaled):
+            known = {name: seen[1] for name, seen in self._seen.items()}
+            changed = differing(known, {name: local_part(one).to_dense() for name, one in gradients.items()})
+        if changed:
+            raise FailedPrecondition(
+                f"tensor {changed[0]!r}: its gradient was changed between backward() and step(), for example by "
+                "clip_grad_norm_(), before it was averaged with the other groups; nothing was applied",
+                CHANGED,
+            )
 
     def discard(self) -> None:
         self._seen = {}

@@ -16,6 +16,7 @@ from paramserver.wire.checksum import digest
 from paramserver.wire.runs import FROZEN_PREFIX, names_of
 from paramserver.wire.spec import ModelSpec, TensorSpec
 from paramserver.worker.client import Client
+from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import FailedPrecondition, NotFound
 
 
@@ -30,7 +31,7 @@ def local_names(client: Client, model: str, frozen: Sequence[str], store: bool, 
 
 def mark(name: str, tensor: torch.Tensor) -> str:
     """The alias that records a frozen parameter."""
-    raw = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+    raw = bytes_of(tensor.detach().cpu()).numpy()
     return FROZEN_PREFIX + digest([f"{name} {tuple(tensor.shape)}".encode(), raw.data])[:8].hex()
 
 

@@ -4,13 +4,17 @@
 remaining gradients. Gradients that are sent during the backward pass are held by the servers until then (S15
 held-sums). If the step turns out to differ from what was sent, it is withdrawn, and the gradients are pushed as they
 are then. A step is sent early only if the previous one had a single backward pass and no change after it.
+
+The gradients of a device are collected in buckets, which are fingerprinted and copied together (`staging.py`). The
+backward pass does not wait for a copy, so `send` raises the error of a gradient that the step rejects.
 """
 
 from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
@@ -21,7 +25,8 @@ from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.futures import Future
 from paramserver.worker.model_steps import Handover, SelectedWeights, Steps
-from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch import staging
+from paramserver.worker.pytorch.fingerprint import Fingerprint, differing, fingerprint, fingerprints
 from paramserver.worker.pytorch.followers import Follower
 from paramserver.worker.pytorch.settings import Settings
 from paramserver.worker.pytorch.tables import ModuleTables
@@ -45,7 +50,16 @@ class Scaling(NamedTuple):
 class _Seen(NamedTuple):
     gradient: torch.Tensor
     version: int
-    fingerprint: Fingerprint
+
+
+@dataclass
+class _Bucket:
+    """The gradients that one stream of a device has produced since its last bucket."""
+
+    device: torch.device
+    names: dict[str, bool] = field(default_factory=dict)
+    """Whether each gradient is sent early."""
+    size: int = 0
 
 
 class Gradients:
@@ -71,6 +85,13 @@ class Gradients:
         self._lock = threading.Lock()
         self._hooks: dict[str, Any] = {}
         self._seen: dict[str, _Seen] = {}
+        self._known: dict[str, Fingerprint] = {}
+        """The fingerprints of the gradients in `_seen`, except those that are still in a bucket."""
+        self._buckets: dict[Any, _Bucket] = {}
+        """By stream."""
+        self._receiver = staging.Receiver()
+        self._queued: set[int] = set()
+        """The backward passes whose end is awaited."""
         self._buffer: Tensors | None = None
         self._views: dict[str, torch.Tensor] = {}
         self._streams = False
@@ -103,6 +124,7 @@ class Gradients:
         for hook in self._hooks.values():
             hook.remove()
         self._hooks.clear()
+        self._receiver.close()
 
     # --- during the backward pass
 
@@ -127,16 +149,53 @@ class Gradients:
             if self._streams and self.open is None and early:
                 self.open = self._begin_early()
                 self._streams = self.open is not None
-            if self.open is not None and early:
-                self._put(self.open, name)
-            self._remember(name, gradient)
+            if gradient.is_cpu:
+                if self.open is not None and early:
+                    self._put(self.open, [name])
+                self._seen[name], self._known[name] = _Seen(gradient, gradient._version), fingerprint(gradient)
+            else:
+                self._seen[name] = _Seen(gradient, gradient._version)
+                self._collect(name, gradient, sends=self.open is not None and early)
 
-    def _put(self, opened: Handover, name: str) -> None:
-        self._fill(opened.buffer, [name])
-        opened.put(name)
+    def _remember(self, gradients: Mapping[str, torch.Tensor]) -> None:
+        self._seen |= {name: _Seen(gradient, gradient._version) for name, gradient in gradients.items()}
+        self._known |= fingerprints(gradients)
 
-    def _remember(self, name: str, gradient: torch.Tensor) -> None:
-        self._seen[name] = _Seen(gradient, gradient._version, fingerprint(gradient))
+    def _put(self, opened: Handover, names: Collection[str]) -> None:
+        """The gradients of a device are put when they arrive, and `_receiver.wait` raises their errors."""
+        self._fill(opened.buffer, names, opened)
+
+    def _collect(self, name: str, gradient: torch.Tensor, *, sends: bool) -> None:
+        stream = staging.current_stream(gradient.device)
+        if stream in self._buckets and self._buckets[stream].size + gradient.nbytes > staging.BUCKET_BYTES:
+            self._flush([stream])
+        bucket = self._buckets.setdefault(stream, _Bucket(gradient.device))
+        bucket.names[name] = sends
+        bucket.size += gradient.nbytes
+        if bucket.size >= staging.BUCKET_BYTES:
+            self._flush([stream])
+        self._await_end()
+
+    def _flush(self, streams: Iterable[Any]) -> None:
+        """Fingerprint the gradients of these buckets, and begin to copy those that are sent early."""
+        for stream in list(streams):
+            bucket = self._buckets.pop(stream)
+            if (current := staging.current_stream(bucket.device)) != stream:
+                current.wait_stream(stream)
+            gradients = {name: self._seen[name].gradient for name in bucket.names if name in self._seen}
+            if self.open is not None and not self.irregular:
+                self._put(self.open, [name for name in gradients if bucket.names[name]])
+            self._known |= fingerprints(gradients)
+
+    def _await_end(self) -> None:
+        backward = torch._C._current_graph_task_id()
+        if backward != -1 and backward not in self._queued:
+            self._queued.add(backward)
+            torch.autograd.Variable._execution_engine.queue_callback(self._ended)
+
+    def _ended(self) -> None:
+        with self._lock:
+            self._flush(self._buckets)
 
     def _begin_early(self) -> Handover | None:
         steps = self._steps
@@ -158,16 +217,15 @@ class Gradients:
             self.withdraw(timeout)
         names, overflow = self._updated(), scaling is not None and scaling.overflow
         if scaling is not None and scaling.scale is not None and not overflow:
-            inverse = scaling.scale.double().reciprocal().float()
+            inverse = scaling.scale.cpu().double().reciprocal().float().reshape(())  # MPS has no float64.
             for parameter in self._parameters.values():
                 if parameter.grad is not None:
-                    parameter.grad.mul_(inverse.to(parameter.grad.device))
+                    parameter.grad.mul_(inverse)
         rows = self._tables.rows(self._settings.unused)
         if (opened := self.open) is not None:
-            late = self._late(opened, names)
-            self._fill(opened.buffer, late)
-            for name in late:
-                opened.put(name)
+            self._receiver.wait()
+            self._fill(opened.buffer, self._late(opened, names), opened)
+            self._receiver.wait()
             return opened.finish(partial=True, timeout=timeout, buffers=buffers, rows=rows or None)
         return self._push(names, rows, buffers, timeout, skip=overflow or self.replaying)
 
@@ -185,7 +243,8 @@ class Gradients:
             kind = PushKind.SKIP if skip else PushKind.EMPTY
             return steps.push_pull_without_gradient(kind, timeout, self._out, hyperparameters, buffers, rates)
         buffer = Tensors(steps.layout) if self._buffer is None else self._buffer
-        self._fill(buffer, list(names))
+        self._fill(buffer, names)
+        self._receiver.wait()
         whole = bool(names) and len(names) == len(self._weights)
         return steps.push_pull(
             buffer if whole else {name: buffer[name] for name in names},
@@ -210,6 +269,7 @@ class Gradients:
 
     def withdraw(self, timeout: float | None) -> None:
         """Take back what was sent early. That makes every rank send the step again, so it must stay rare."""
+        self._receiver.wait(quiet=True)
         if self.open is not None:
             self._steps.withdraw(timeout)
             self.open, self.may_stream, self.irregular = None, False, True
@@ -217,19 +277,26 @@ class Gradients:
     def stop_watching(self) -> None:
         """Send gradients only in `step()`, as they are then. Nothing may have been sent early yet."""
         self._watch = self.may_stream = False
-        self._seen.clear()
+        self._forget()
 
     def discard(self) -> None:
         """The gradients so far were zeroed or rejected."""
         self.irregular |= self.open is not None and bool(self._seen)
+        self._forget()
+
+    def _forget(self) -> None:
         self._seen.clear()
+        self._known.clear()
+        self._buckets.clear()
+        self._receiver.wait(quiet=True)
 
     def done(self) -> None:
         """The step was applied."""
         self._streams = self.may_stream and not self.irregular
         self.waiting = self.irregular = self.replaying = False
         self.open = None
-        self._seen.clear()
+        self._forget()
+        self._queued.clear()
         self._register()
 
     def check_unchanged(self, *, unscaled: bool) -> None:
@@ -239,18 +306,18 @@ class Gradients:
         Args:
             unscaled: a GradScaler has changed the values, so only changes that PyTorch counts can be detected.
         """
-        changed = []
+        self._flush(self._buckets)  # They remain after a backward pass that has raised an exception.
+        counted, kept = set(), {}
         for name, seen in self._seen.items():
             gradient = self._parameters[name].grad
             if gradient is None:
                 self.irregular = True
-            elif (
-                gradient is not seen.gradient
-                or gradient._version != seen.version
-                or not (unscaled or same(seen.fingerprint, fingerprint(gradient)))
-            ):
-                changed.append(name)
-        if changed:
+            elif gradient is not seen.gradient or gradient._version != seen.version or name not in self._known:
+                counted.add(name)
+            elif not unscaled:
+                kept[name] = gradient
+        if found := counted.union(differing(self._known, kept)):
+            changed = [name for name in self._seen if name in found]
             several = f" (and {len(changed) - 1} more)" if len(changed) > 1 else ""
             raise FailedPrecondition(
                 f"tensor {changed[0]!r}{several}: its gradient was changed between backward() and step(), for example "
@@ -258,18 +325,30 @@ class Gradients:
                 CHANGED,
             )
 
-    def _fill(self, buffer: Tensors, names: list[str]) -> None:
-        """Copy the gradients of these parameters into the buffer; zeros for those that have none."""
+    def _fill(self, buffer: Tensors, names: Collection[str], opened: Handover | None = None) -> None:
+        """Copy the gradients of these parameters into the buffer, or zeros for those that have none, and put them to
+        `opened`. For the gradients of a device, that is done when `_receiver.wait` returns."""
         if self._buffer is not buffer:
             self._buffer, self._views = buffer, {name: torch.from_numpy(array) for name, array in buffer.items()}
+        on_devices = {}
         for name in names:
             gradient = self._parameters[name].grad
-            if gradient is None:
-                self._views[name].zero_()
+            if gradient is not None and gradient.dtype is not self._parameters[name].dtype:  # `grad_dtype` allows that
+                self._out.selection.codecs.clear()
+            if gradient is None or _dense(name, gradient).is_cpu:
+                self._take(opened, name, gradient)
             else:
-                self._views[name].copy_(_dense(name, gradient).detach())
-                if gradient.dtype is not self._parameters[name].dtype:  # `grad_dtype` allows that
-                    self._out.selection.codecs.clear()
+                on_devices[name] = gradient
+        if on_devices:
+            self._receiver.start(on_devices, functools.partial(self._take, opened))
+
+    def _take(self, opened: Handover | None, name: str, gradient: torch.Tensor | None) -> None:
+        if gradient is None:
+            self._views[name].zero_()
+        else:
+            self._views[name].copy_(gradient.detach())
+        if opened is not None:
+            opened.put(name)
 
 
 def _dense(name: str, gradient: torch.Tensor) -> torch.Tensor:

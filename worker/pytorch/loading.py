@@ -40,7 +40,9 @@ def changed_error(names: list[str], step: int) -> FailedPrecondition:
 
 
 def were_loaded_before(model: Model, weights: Weights, names: list[str], timeout: float | None) -> bool:
-    """Whether these parameters have the values that were loaded before the model's first step."""
+    """Whether these parameters have the values that were loaded before the model's first step, or only another type."""
+    if not (names := [name for name in names if not weights.was_converted(name)]):
+        return True
     record, _ = steps_of(model).get_record(0, LOADED, 0, timeout)
     return record is not None and all(digest_of(*one) in record.value for one in weights.values(names).items())
 

@@ -8,7 +8,7 @@ one without overlap.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import torch
@@ -16,8 +16,9 @@ import torch
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NonFinite
 from paramserver.worker.futures import Future
 from paramserver.worker.model_steps import Handover
-from paramserver.worker.pytorch.fingerprint import fingerprint, same
+from paramserver.worker.pytorch.fingerprint import differing
 from paramserver.worker.pytorch.gradients import Gradients, Scaling
+from paramserver.worker.pytorch.staging import Upload
 from paramserver.worker.tensors import Tensors
 
 log = logging.getLogger("paramserver")
@@ -40,8 +41,6 @@ class MeanGradients(Gradients):
         super().__init__(*given, **options)
         self._prepare, self._timeout = prepare, timeout
         self._streams = self.may_stream = self._watch
-        self._queued: set[int] = set()
-        """The backward passes whose end is awaited."""
         self._sealed = self._warned = False
         self._averaged: list[str] = []
         """The parameters whose `.grad` holds the mean."""
@@ -77,20 +76,15 @@ class MeanGradients(Gradients):
             return super()._begin_early() if self._watch else None
         return None
 
-    def _put(self, opened: Handover, name: str) -> None:
+    def _put(self, opened: Handover, names: Collection[str]) -> None:
         try:
-            super()._put(opened, name)
+            super()._put(opened, names)
         except NonFinite:
             self.irregular = True  # step() rejects the gradient, or skips the step for a GradScaler
         self._await_end()
 
-    def _await_end(self) -> None:
-        backward = torch._C._current_graph_task_id()
-        if backward != -1 and backward not in self._queued:
-            self._queued.add(backward)
-            torch.autograd.Variable._execution_engine.queue_callback(self._ended)
-
     def _ended(self) -> None:
+        super()._ended()
         outer = torch._C._current_autograd_node()
         if outer is None:
             with self._lock:
@@ -113,9 +107,10 @@ class MeanGradients(Gradients):
             return
         zeros = self._settings.unused == "zeros"
         try:
-            for name in opened.missing:  # accumulated under no_sync(), or unused
-                if zeros or self._weights[name].grad is not None:
-                    super()._put(opened, name)
+            self._receiver.wait()
+            # These were accumulated under no_sync(), or are unused.
+            super()._put(opened, [name for name in opened.missing if zeros or self._weights[name].grad is not None])
+            self._receiver.wait()
         except NonFinite:
             self.irregular = True
             return
@@ -128,13 +123,19 @@ class MeanGradients(Gradients):
             explained.why = error.why
             raise explained from None
         self._cause = "it was skipped, or the servers had applied a part of it before a restart"
+        upload, uploaded = Upload(), {}
         for name, mean in means:
             parameter = self._weights[name]
             if parameter.grad is None:
                 parameter.grad = torch.empty_like(parameter)
-            parameter.grad.copy_(torch.from_numpy(mean))
-            self._remember(name, parameter.grad)
+            upload.add(parameter.grad, torch.from_numpy(mean))
             self._averaged.append(name)
+            if parameter.is_cpu:
+                self._remember({name: parameter.grad})  # It is still in the processor's cache.
+            else:
+                uploaded[name] = parameter.grad
+        upload.finish()
+        self._remember(uploaded)
 
     @torch.no_grad()
     def _restore(self) -> None:
@@ -142,15 +143,18 @@ class MeanGradients(Gradients):
         opened, averaged, self._averaged = self.open, self._averaged, []
         self._sealed, self.irregular, self._cause = False, True, ""
         missing = set(() if opened is None else opened.missing)
-        for name in averaged:
-            gradient, seen = self._weights[name].grad, self._seen.get(name)
-            if seen is None or gradient is not seen.gradient or not same(seen.fingerprint, fingerprint(gradient)):
-                continue
-            if name in missing:
-                self._weights[name].grad = None
-                del self._seen[name]
-            else:
-                self._remember(name, gradient.copy_(self._views[name]))
+        seen = {name: self._seen[name].gradient for name in averaged if name in self._seen}
+        kept = {name: gradient for name, gradient in seen.items() if gradient is self._weights[name].grad}
+        for name in differing(self._known, kept):
+            del kept[name]
+        for name in missing.intersection(kept):
+            self._weights[name].grad = None
+            del self._seen[name], kept[name]
+        upload = Upload()
+        for name, gradient in kept.items():
+            upload.add(gradient, self._views[name])
+        upload.finish()
+        self._remember(kept)
 
     # --- in step()
 
@@ -181,4 +185,3 @@ class MeanGradients(Gradients):
     def done(self) -> None:
         super().done()
         self._sealed, self._averaged, self._cause = False, [], ""
-        self._queued.clear()

@@ -10,10 +10,11 @@ import numpy.typing as npt
 import torch
 
 from paramserver.wire.checksum import digest
+from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.local_steps.replica import Entry, Role
 from paramserver.worker.pytorch.exchange import Exchange
-from paramserver.worker.pytorch.fingerprint import Fingerprint, fingerprint, same
+from paramserver.worker.pytorch.fingerprint import Fingerprint, differing, fingerprints
 from paramserver.worker.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.pytorch.process_group import TorchGroup, local_part
 from paramserver.worker.pytorch.weights import DTYPES
@@ -61,7 +62,7 @@ class TorchReplica:
             return b""
         # Rounded, so that workers may keep the same frozen weights in float32 or in bfloat16.
         values = whole.to_dense().bfloat16() if whole.is_floating_point() else whole.to_dense()
-        return digest([values.contiguous().view(-1).view(torch.uint8).numpy().data])
+        return digest([bytes_of(values).numpy().data])
 
 
 class _Parts:
@@ -113,7 +114,7 @@ class Watch:
 
     def _remember(self) -> None:
         if not self._before:
-            self._before = {name: fingerprint(local_part(one)) for name, one in self._tensors.parameters.items()}
+            self._before = fingerprints({name: local_part(one) for name, one in self._tensors.parameters.items()})
 
     def accept(self) -> None:
         """The parameters were set to the run's weights, so only the frozen ones can still differ."""
@@ -122,9 +123,7 @@ class Watch:
     def before_step(self) -> None:
         """Raises FailedPrecondition."""
         parameters = self._tensors.parameters
-        changed = [
-            name for name, old in self._before.items() if not same(old, fingerprint(local_part(parameters[name])))
-        ]
+        changed = differing(self._before, {name: local_part(parameters[name]) for name in self._before})
         if changed and self._loaded:
             raise FailedPrecondition(
                 f"parameter {changed[0]!r} was loaded after DiLoCo was created, which the run would mistake for the "

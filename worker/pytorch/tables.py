@@ -23,6 +23,7 @@ from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.embeddings import check_free, tables_in
 from paramserver.worker.pytorch.hyperparameters import Hyperparameters
+from paramserver.worker.pytorch.staging import to_host
 
 _OWN_OPTIMIZER = "give the table its own, such as Embedding(..., optimizer=paramserver.adagrad(0.05))"
 
@@ -120,14 +121,17 @@ class ModuleTables:
     def rows(self, unused: str) -> dict[str, Batch]:
         """The gradients of the tables that the step updates. Raises InvalidArgument, FailedPrecondition."""
         found = {}
+        gradients = to_host(
+            {name: one for name in self._modules if (one := self._modules[name]._gradient()) is not None}
+        )
         for name, module in self._modules.items():
             if module.touched is not self.parameters[name]:
                 cause = f"the parameter of table {name!r} was replaced after the optimizer was created"
                 raise FailedPrecondition(cause, "change the module first, and then create the optimizer")
-            if (batch := module._batch()) is not None:
+            if name in gradients:
                 if self._hyperparameters is not None and name not in self._groups:
                     raise InvalidArgument(f"table {name!r} was unfrozen, but has no optimizer", _OWN_OPTIMIZER)
-                found[name] = batch
+                found[name] = module._batch(gradients[name])
             elif module.touched.requires_grad and unused == "zeros":
                 found[name] = Batch.empty(self.specs[name])
             elif module.touched.requires_grad and unused == "error":

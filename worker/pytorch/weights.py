@@ -24,6 +24,7 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.changes import Changes
 from paramserver.worker.pytorch.frozen import not_stored_error
 from paramserver.worker.pytorch.process_group import is_sharded
+from paramserver.worker.pytorch.staging import Upload, to_host
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """Types that parameters may have. The servers keep float32; half-precision parameters are rounded copies of that."""
@@ -73,6 +74,9 @@ class Weights:
         self.local: dict[str, torch.Tensor] = {}
         """The frozen parameters that the servers do not store."""
         self.changes = Changes(self.tensor)
+        self._first_types = {name: one.dtype for name, one in self.parameters.items()}
+        self._copied: Mapping[str, torch.Tensor] = {}
+        """The servers' values that `copy_in` was given."""
         _open.add(self)
 
     def _collect(self, module: torch.nn.Module) -> dict[str, Any]:
@@ -142,25 +146,46 @@ class Weights:
 
     def values(self, names: Iterable[str] | None = None) -> dict[str, npt.NDArray[np.float32]]:
         """Tensors as float32 on the host; None: all. Raises InvalidArgument for values that float32 cannot hold."""
-        names = (*self.parameters, *self._buffers) if names is None else names
-        return {name: _as_float32(name, self.tensor(name).detach().cpu()) for name in names}
+        tensors = {name: self.tensor(name) for name in ((*self.parameters, *self._buffers) if names is None else names)}
+        if tensors.keys() <= self._buffers.keys():  # A step reads these. The whole model might not fit a second time.
+            tensors = to_host(tensors)
+        return {name: _as_float32(name, tensor.detach().cpu()) for name, tensor in tensors.items()}
 
     @torch.no_grad()
     def copy_in(self, views: Mapping[str, torch.Tensor], unchanged: Collection[str]) -> None:
         """Set the tensors to the servers' values, except those that are known to have them."""
         parameters = [name for name in self.parameters if name not in unchanged]
         buffers = [name for name in self._buffers if name not in unchanged]
+        self._copied = views
         try:
-            # Ctrl-C cannot interrupt a single call, so all parameters are of one step.
-            if parameters:
-                torch._foreach_copy_(list(map(self.tensor, parameters)), [views[name] for name in parameters])
+            try:
+                self._copy(parameters, buffers)
+            except KeyboardInterrupt:  # A script that saves its module after Ctrl-C must find the values of one step.
+                self._copy(parameters, buffers)
+                raise
         except Exception as error:
             error.add_note("the parameters hold values of two steps now: the same call again copies them all")
             raise
+        self.changes.accept((*parameters, *buffers))
+
+    def _copy(self, parameters: Sequence[str], buffers: Sequence[str]) -> None:
+        upload, views = Upload(), self._copied
+        if on_cpu := [name for name in parameters if self.parameters[name].is_cpu]:
+            torch._foreach_copy_([self.parameters[name] for name in on_cpu], [views[name] for name in on_cpu])
+        for name in parameters:
+            if not self.parameters[name].is_cpu:
+                upload.add(self.parameters[name], views[name])
         for name in buffers:
             if not self._trained_elsewhere(buffer := self.tensor(name)):
-                buffer.data.copy_(views[name])  # `data`: a backward pass that is still to come may have saved it
-        self.changes.accept((*parameters, *buffers))
+                upload.add(buffer.data, views[name])  # `data`: a backward pass that is still to come may have saved it
+        upload.finish()
+
+    def was_converted(self, name: str) -> bool:
+        """Whether a parameter holds the servers' values, and `Module.to` has only changed their type."""
+        tensor = self.tensor(name)
+        if self._first_types.get(name, tensor.dtype) is tensor.dtype:
+            return False
+        return torch.equal(tensor.detach().cpu(), self._copied[name].to(self._first_types[name]).to(tensor.dtype))
 
     def changed(self) -> tuple[list[str], list[str]]:
         """The names of what was changed since `copy_in`: of the parameters that only a step may change, and of the

@@ -18,6 +18,7 @@ from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lightning import ParamServerStrategy
 from paramserver.worker.lightning.checks import check_checkpoint
+from tests.adapters import devices
 from tests.adapters.frameworks.lightning_job import Classifier, History, Kill, Samples
 from tests.adapters.new_process import new_process
 from tests.process.raw_client import caught_up
@@ -88,7 +89,8 @@ class Run:
         self.trainer = L.Trainer(
             **{"max_epochs": 3, "logger": False, "enable_progress_bar": False} | self.settings | settings,
             strategy=ParamServerStrategy(name=self.name, servers=self.servers, local_update=local_update),
-            accelerator="cpu",
+            accelerator=devices.TYPE,
+            devices=[torch.device(devices.DEVICE).index] if devices.CUDA else "auto",
             enable_model_summary=False,
             callbacks=[history, ModelCheckpoint(self.directory, save_top_k=-1), *callbacks],
         )
@@ -140,6 +142,7 @@ def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings):
     assert not list(run.directory.glob("*-v1.ckpt"))
 
 
+@pytest.mark.cuda
 def test_local_updates_give_the_same_run_after_interruptions(servers, tmp_path):
     settings = {"accumulate_grad_batches": 2, "gradient_clip_val": 0.5}
     expected = Run(servers, tmp_path, **settings).fit()
@@ -164,6 +167,7 @@ def test_a_gradient_scaler_resumes_and_works_with_clipping(servers, tmp_path):
     assert expected["history"][-1]["val_loss"] < expected["history"][0]["val_loss"]
 
 
+@pytest.mark.cuda
 def test_a_finished_run_is_unchanged_by_fit_and_can_be_extended(servers, tmp_path):
     run = Run(servers, tmp_path)
     run.fit(max_steps=3)

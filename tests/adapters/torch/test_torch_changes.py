@@ -11,7 +11,6 @@ import torch
 
 import paramserver
 from paramserver import errors
-from paramserver.worker.pytorch.fingerprint import checksums, same
 from tests.adapters.devices import CUDA, DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, loss_of, servers_step, step_once
 
@@ -279,9 +278,29 @@ def test_two_optimizers_in_one_process_under_launch(servers):
     assert "another client of this process" in ran.stdout
 
 
-def test_the_checksums_for_devices_notice_swaps_and_sign_changes():
-    values = torch.randn(5000, generator=torch.Generator().manual_seed(0))
-    before = checksums(values.view(torch.uint8))
-    assert same(before, checksums(values.clone().view(torch.uint8)))
-    for changed in (-values, values.flip(0), values.index_fill(0, torch.tensor([4999]), 0), values.roll(1024)):
-        assert not same(before, checksums(changed.view(torch.uint8)))
+@pytest.mark.cuda
+@pytest.mark.parametrize("store_frozen", [True, False])
+def test_tensors_of_one_element_may_have_any_stride(servers, store_frozen):
+    pair = torch.tensor([[1.0, 2.0]], device=DEVICE)
+    net = torch.nn.ParameterDict({"gain": pair[:, 0].clone(), "offset": pair[:, 1].clone(), "frozen": pair[:, 1]})
+    net["frozen"].requires_grad_(False)
+    with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.5), net, store_frozen=store_frozen) as optimizer:
+        (torch.stack([net["gain"], net["offset"]], 1) * pair).sum().backward()
+        optimizer.step()
+        assert optimizer.model.gather(pair[:, 1], step=1)[0].tolist() == [2.0]
+    assert (net["gain"].item(), net["offset"].item()) == (0.5, 1.0)
+
+
+@pytest.mark.parametrize("types", [(torch.float32, torch.bfloat16), (torch.bfloat16, torch.float32)], ids=str)
+def test_a_module_that_is_converted_after_the_constructor_resumes(servers, types):
+    def run(job, until):
+        net = Net().to(types[0])
+        net.register_forward_pre_hook(lambda _, given: (given[0].to(types[1]),))
+        with job.wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
+            net.to(types[1])
+            for step in optimizer.model.steps(until):
+                step_once(net, optimizer, step)
+        return net
+
+    run(job := Job(servers), 2)
+    assert_equal(run(job, 4), run(Job(servers), 4))

@@ -15,9 +15,10 @@ from torch.utils.checkpoint import checkpoint
 import paramserver
 from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.torch import DiLoCo, DistributedOptimizer, Embedding, EmbeddingBag, attach_tables
+from tests.adapters.devices import DEVICE
 
 ROWS, DIM = 40, 4
-ALL = torch.arange(ROWS)
+ALL = torch.arange(ROWS, device=DEVICE)
 NAMES = (f"embeddings-{number}" for number in itertools.count())
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks")
@@ -38,13 +39,14 @@ class Net(nn.Module):
             torch.randn(ROWS, DIM), freeze=False, **options, **{"buckets": 8} if ours else {}
         )
         self.head = nn.Linear(DIM, 1) if dense else nn.Identity()
+        self.to(DEVICE)
 
     def forward(self, *inputs):
         return (self.head(self.ids(*inputs)) - 1).square().mean()
 
 
 def keys_of(seed, shape=(6, 3)):
-    return torch.randint(ROWS // 2 + seed % 3 * 10, shape, generator=torch.Generator().manual_seed(seed))
+    return torch.randint(ROWS // 2 + seed % 3 * 10, shape, generator=torch.Generator().manual_seed(seed)).to(DEVICE)
 
 
 def sgd(net):
@@ -82,16 +84,18 @@ def compare(client, loop=usual, make=adagrad, **options):
 
 
 @pytest.mark.parametrize("options", [{"dense": False}, {"padding_idx": -35}, {"scale_grad_by_freq": True}], ids=str)
+@pytest.mark.cuda
 def test_an_embedding_trains_like_that_of_pytorch(client, options):
     compare(client, **options)
 
 
 @pytest.mark.parametrize(("mode", "last"), [("sum", True), ("mean", False), ("max", False)])
+@pytest.mark.cuda
 def test_a_bag_trains_like_that_of_pytorch(client, mode, last):
     def loop(net, optimizer, step):
-        keys, offsets = keys_of(step, (30,)), torch.tensor([0, 4, 4, 11, 30])
+        keys, offsets = keys_of(step, (30,)), torch.tensor([0, 4, 4, 11, 30], device=DEVICE)
         keys[2] = 5
-        weights = torch.linspace(-1, 2, 30) if mode == "sum" else None
+        weights = torch.linspace(-1, 2, 30, device=DEVICE) if mode == "sum" else None
         optimizer.zero_grad()
         (net(keys, offsets, weights) + net(keys_of(step).int()) + net(keys[:0], offsets[:2] * 0)).backward()
         optimizer.step()
@@ -133,6 +137,7 @@ def freezing(net, optimizer, step):
 
 
 @pytest.mark.parametrize("loop", [accumulating, evaluating, perturbing, freezing])
+@pytest.mark.cuda
 def test_training_loops_behave_as_with_pytorch(client, loop):
     compare(client, loop)
 
@@ -177,6 +182,7 @@ def test_the_own_rate_of_a_table_is_the_peak_of_one_cycle(client, scheduler_firs
 
 
 @pytest.mark.parametrize("dense", [True, False])
+@pytest.mark.cuda
 def test_two_ranks_clip_the_mean_and_skip_an_overflow_in_a_table(client, dense):
     name, theirs = next(NAMES), Net(False, dense=dense)
     stock = sgd(theirs)
@@ -189,7 +195,7 @@ def test_two_ranks_clip_the_mean_and_skip_an_overflow_in_a_table(client, dense):
     nets = [Net(True, dense=dense) for _ in range(2)]  # not in the threads, which share the random generator
 
     def train(rank):
-        ours, scaler = nets[rank], torch.amp.GradScaler("cpu")
+        ours, scaler = nets[rank], torch.amp.GradScaler(DEVICE)
         with distributed(client, sgd(ours), ours, name=name, rank=rank, ranks=2, max_grad_norm=0.1) as optimizer:
             for step in range(4):
                 optimizer.zero_grad()

@@ -9,6 +9,7 @@ from torch.utils.checkpoint import checkpoint
 import paramserver
 from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.worker.push.local_update import LocalStep
+from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_equal, groups_of, loss_of
 
 STEPS = 5
@@ -56,6 +57,7 @@ def pulled(monkeypatch):
     [{}, {"norm": True}, {"dtype": torch.bfloat16}, {"log_codec": "bf16"}, {"weights_codec": "fp16"}],
     ids=str,
 )
+@pytest.mark.cuda
 def test_the_weights_are_bit_identical_and_state_is_pulled_only_once(servers, pulled, caplog, options):
     assert_as_without_overlap(servers, plain, **options)
     assert pulled == {0}
@@ -75,7 +77,7 @@ def mean_of_both_ranks(net, backward):
 
 def checkpointed(net, step, rank):
     x = torch.randn(8, 40, generator=torch.Generator().manual_seed(100 * step + rank), requires_grad=True)
-    net.last(checkpoint(net.norm, x, use_reentrant=True)).square().mean().backward()
+    net.last(checkpoint(net.norm, x.to(DEVICE), use_reentrant=True)).square().mean().backward()
 
 
 @pytest.mark.parametrize(
@@ -87,6 +89,7 @@ def checkpointed(net, step, rank):
     ],
     ids=["plain", "unused on one rank or both", "reentrant checkpoint"],
 )
+@pytest.mark.cuda
 def test_grad_holds_the_mean_after_every_backward_pass(servers, backward):
     def checked(net, optimizer, step, rank):
         expected = mean_of_both_ranks(net, lambda copy, other: backward(copy, step, other))
@@ -101,6 +104,7 @@ def test_grad_holds_the_mean_after_every_backward_pass(servers, backward):
     assert_equal(train(servers, checked, local_update=True), train(servers, unchecked, overlap=False))
 
 
+@pytest.mark.cuda
 def test_passes_under_no_sync_and_a_gather_before_the_step(servers, caplog):
     def accumulated(net, optimizer, step, rank):
         with optimizer.no_sync():
@@ -145,7 +149,7 @@ def rate_set_after_backward(net, optimizer, step, rank):
 
 def gradient_set_by_hand(net, optimizer, step, rank):
     loss_of(net, step, rank, branch=False).backward()
-    net.branch.bias.grad = torch.full((40,), 1.0 + rank)
+    net.branch.bias.grad = torch.full((40,), 1.0 + rank, device=DEVICE)
     optimizer.step()
 
 
@@ -169,6 +173,7 @@ def non_finite_then_repeated(net, optimizer, step, rank):
         non_finite_then_repeated,
     ],
 )
+@pytest.mark.cuda
 def test_an_irregular_step_has_the_bits_of_a_run_without_overlap(servers, caplog, one_step):
     with caplog.at_level(logging.WARNING):
         assert_as_without_overlap(servers, one_step)
@@ -184,11 +189,12 @@ def test_a_timeout_in_backward_names_a_gather_before_the_step_as_a_cause(servers
         assert raised.value.why
 
 
+@pytest.mark.cuda
 def test_layers_that_run_in_another_order_on_each_rank(servers):
     def reordered(net, optimizer, step, rank):
         x = torch.randn(8, 40, generator=torch.Generator().manual_seed(100 * step + rank))
         layers = [net.first, net.norm, net.branch][:: 1 if (step + rank) % 2 else -1]
-        torch.nn.Sequential(*layers)(x).square().mean().backward()
+        torch.nn.Sequential(*layers)(x.to(DEVICE)).square().mean().backward()
         optimizer.step()
 
     assert_as_without_overlap(servers, reordered)
@@ -196,12 +202,13 @@ def test_layers_that_run_in_another_order_on_each_rank(servers):
 
 @pytest.mark.parametrize("tracked", [False, True])
 @pytest.mark.parametrize("overflow_at", [0, 2])
+@pytest.mark.cuda
 def test_an_overflow_on_one_rank_skips_the_step(servers, tracked, overflow_at):
     scalers = {}
 
     def scaled(net, optimizer, step, rank):
         if step == 0:
-            scalers[rank] = torch.amp.GradScaler("cpu", init_scale=64.0)
+            scalers[rank] = torch.amp.GradScaler(DEVICE, init_scale=64.0)
             if tracked:
                 optimizer.track(scaler=scalers[rank])
         overflows = (step, rank) == (overflow_at, 1)
@@ -213,8 +220,9 @@ def test_an_overflow_on_one_rank_skips_the_step(servers, tracked, overflow_at):
     assert_as_without_overlap(servers, scaled)
 
 
+@pytest.mark.cuda
 def test_changes_to_the_mean_are_rejected(servers):
-    net, scaler = Net(), torch.amp.GradScaler("cpu")
+    net, scaler = Net(), torch.amp.GradScaler(DEVICE)
     with Job(servers).wrap(torch.optim.AdamW(net.parameters()), net, local_update=True) as optimizer:
         scaler.scale(loss_of(net, 0)).backward()
         scaler.unscale_(optimizer)
@@ -237,6 +245,7 @@ def test_weights_loaded_after_the_constructor_are_the_initial_ones(servers):
     assert_as_without_overlap(servers, loading)
 
 
+@pytest.mark.cuda
 def test_a_restarted_rank_pulls_the_state_once(servers, pulled):
     job = Job(servers, 2)
 

@@ -13,6 +13,7 @@ from torch.optim import lr_scheduler
 import paramserver
 from paramserver import errors
 from paramserver.cli import main
+from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, groups_of, loss_of, servers_step, step_once
 from tests.adapters.torch.test_torch_schedulers import MADE
 
@@ -67,6 +68,7 @@ def compare(servers, make, schedule=None, max_norm=None, **options):
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.cuda
 def test_groups_clipping_and_unused_parameters_are_those_of_pytorch(servers, name):
     norms = compare(servers, OPTIMIZERS[name], max_norm=0.5)
     assert max(norms) > 0.5, "or nothing was clipped"
@@ -74,6 +76,7 @@ def test_groups_clipping_and_unused_parameters_are_those_of_pytorch(servers, nam
 
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("max_norm", [None, math.inf])
+@pytest.mark.cuda
 def test_without_clipping(servers, overlap, max_norm):
     compare(servers, OPTIMIZERS["adamw"], max_norm=max_norm, overlap=overlap)
 
@@ -111,6 +114,7 @@ def test_paramservers_own_optimizer_takes_groups_and_max_grad_norm(servers):
     assert_close(net, reference)
 
 
+@pytest.mark.cuda
 def test_a_parameter_may_be_unfrozen_later(servers):
     nets = Net(), Net()
     for net in nets:
@@ -125,11 +129,12 @@ def test_a_parameter_may_be_unfrozen_later(servers):
 
 
 @pytest.mark.parametrize("unscale", [False, True])
+@pytest.mark.cuda
 def test_an_overflow_on_one_rank_skips_the_step_and_lowers_the_scale_on_all(servers, unscale):
     job = Job(servers, 2)
 
     def loop(net, optimizer, ranks, share):
-        scaler, skipped = torch.amp.GradScaler("cpu", growth_interval=2), []
+        scaler, skipped = torch.amp.GradScaler(DEVICE, growth_interval=2), []
         if share == 1:
             optimizer.track(scaler=scaler)
         for step in range(6):
@@ -162,13 +167,14 @@ def test_an_overflow_on_one_rank_skips_the_step_and_lowers_the_scale_on_all(serv
 @pytest.mark.parametrize(
     "codecs", [{}, {"codec": "bf16", "weights_codec": "bf16", "log_codec": "bf16"}, {"codec": "topk"}]
 )
+@pytest.mark.cuda
 def test_buffers_are_those_of_rank_0_and_are_never_rounded(servers, codecs):
     job = Job(servers, 2)
 
     def run(rank):
         net = Net(norm=True)
-        net.register_buffer("mask", torch.tensor([-math.inf, 1 + 2**-20]))
-        net.register_buffer("positions", torch.arange(3000))
+        net.register_buffer("mask", torch.tensor([-math.inf, 1 + 2**-20], device=DEVICE))
+        net.register_buffer("positions", torch.arange(3000, device=DEVICE))
         with job.wrap(torch.optim.SGD(net.parameters(), 0.1), net, rank, max_grad_norm=1.0, **codecs) as optimizer:
             for step in range(4):
                 optimizer.zero_grad()
@@ -262,7 +268,10 @@ def test_a_rate_that_is_not_valid_is_rejected_and_nothing_is_applied(servers, ra
             "learning_rate of parameter group 1 .*rank 0 has 0.1, rank 1 has 0.2",
         ),
         (lambda o: o.param_groups[0].update(momentum=0.5), "momentum of parameter group 0"),
-        (lambda o: o.track(scaler=torch.amp.GradScaler("cpu")), "tracked objects .*rank 0 has none, rank 1 has scaler"),
+        (
+            lambda o: o.track(scaler=torch.amp.GradScaler(DEVICE)),
+            "tracked objects .*rank 0 has none, rank 1 has scaler",
+        ),
     ],
 )
 def test_ranks_that_disagree_all_get_an_error_and_nothing_is_applied(servers, differ, words):

@@ -16,8 +16,9 @@ import paramserver
 from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pull import puller
 from paramserver.worker.push.group_step import GroupStep
-from paramserver.worker.pytorch import changes, transfer
+from paramserver.worker.pytorch import changes, fingerprint, transfer
 from paramserver.worker.pytorch.weights import Weights
+from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, assert_close, assert_equal
 
 TRAINED = 4 * 32 * 32
@@ -37,6 +38,7 @@ class Tuned(torch.nn.Module):
             parameter.data = torch.randn(parameter.shape, generator=draw) / 8
         self.below.requires_grad_(False)
         self.above.requires_grad_(False)
+        self.to(DEVICE)
 
     def forward(self, x):
         x = self.below(x.to(self.below.weight.dtype)).tanh()
@@ -45,7 +47,7 @@ class Tuned(torch.nn.Module):
 
 
 def loss_of(net, step, rank=0):
-    x = torch.randn(8, 128, generator=torch.Generator().manual_seed(100 * step + rank))
+    x = torch.randn(8, 128, generator=torch.Generator().manual_seed(100 * step + rank)).to(DEVICE)
     return (net(x).float() - x).square().mean()
 
 
@@ -101,6 +103,7 @@ def large(monkeypatch):
 
 @pytest.mark.parametrize("everything", [False, True])
 @pytest.mark.parametrize("options", [{}, {"store_frozen": False}, {"overlap": False}, {"mode": paramserver.asp()}])
+@pytest.mark.cuda
 def test_a_step_transfers_only_the_trained_parameters(servers, traffic, everything, options):
     net, expected = Tuned(), Tuned()
     with Job(servers).wrap(adamw(net, everything), net, **options) as optimizer:
@@ -121,10 +124,10 @@ def test_frozen_parameters_are_not_transferred_with_an_explicit_codec_or_with_bu
 
 
 def test_frozen_parameters_are_neither_copied_nor_fingerprinted_in_every_step(servers, large, monkeypatch):
-    net, sizes, fingerprint = Tuned(), [], changes.fingerprint
+    net, sizes, original = Tuned(), [], fingerprint.fingerprint
     with Job(servers).wrap(adamw(net, everything=True), net) as optimizer:
         version = net.above.weight._version
-        monkeypatch.setattr(changes, "fingerprint", lambda tensor: sizes.append(tensor.nbytes) or fingerprint(tensor))
+        monkeypatch.setattr(fingerprint, "fingerprint", lambda tensor: sizes.append(tensor.nbytes) or original(tensor))
         train(net, optimizer, range(16))
     assert net.above.weight._version == version
     assert 2 <= sizes.count(net.above.weight.nbytes) <= 4
@@ -146,6 +149,7 @@ def test_ranks_and_restarts_with_other_random_frozen_values_get_those_of_rank_0(
 
 
 @pytest.mark.parametrize("changing_ranks", [(0,), (0, 1), (1,)])
+@pytest.mark.cuda
 def test_a_teacher_that_is_changed_by_hand_follows_rank_0_and_is_durable(servers, large, changing_ranks):
     job = Job(servers, 2)
 
@@ -155,7 +159,7 @@ def test_a_teacher_that_is_changed_by_hand_follows_rank_0_and_is_durable(servers
                 net.above.weight.data.mul_(0.9)
             optimizer.zero_grad()
             for rank in ranks:
-                x = torch.full((32,), 1.0 + rank + step)
+                x = torch.full((32,), 1.0 + rank + step, device=DEVICE)
                 (net.adapter(x).square().mean() / len(ranks)).backward()
             optimizer.step()
 
@@ -173,6 +177,7 @@ def test_a_teacher_that_is_changed_by_hand_follows_rank_0_and_is_durable(servers
         assert_close(net, expected)
 
 
+@pytest.mark.cuda
 def test_a_change_that_the_sample_misses_is_found_and_reported(servers, large, caplog):
     net = Tuned()
     with Job(servers).wrap(adamw(net), net) as optimizer, caplog.at_level(logging.WARNING, "paramserver"):
@@ -264,6 +269,7 @@ def test_a_worker_whose_unstored_parameters_differ_is_rejected(servers):
 
 
 @pytest.mark.parametrize("what", ["changed", "unfrozen"])
+@pytest.mark.cuda
 def test_an_unstored_parameter_must_stay_frozen(servers, large, what):
     net = Tuned()
     with Job(servers).wrap(adamw(net, everything=True), net, store_frozen=False) as optimizer:
@@ -312,7 +318,7 @@ def run_half(job, original, traffic, *, steps=range(3), scaled=False, **options)
 
     def run(rank):
         net = copy.deepcopy(original)
-        scaler = torch.amp.GradScaler("cpu", init_scale=64, enabled=scaled)
+        scaler = torch.amp.GradScaler(DEVICE, init_scale=64, enabled=scaled)
         with job.wrap(adamw(net, everything=True), net, rank, **options) as optimizer:
             optimizer.model.gather(None, step=steps[0], key="opened")
             traffic.clear()
@@ -344,6 +350,7 @@ BUFFERS, HALF = 4 * 65, 2 * 9 * 1024
         (torch.float16, {"overlap": False}),
     ],
 )
+@pytest.mark.cuda
 def test_half_precision_takes_half_the_bytes_and_changes_no_bit(servers, traffic, dtype, options):
     nets, stored, counts = run_half(Job(servers, 2), half(dtype), traffic, **options)
     expected, expected_stored, full = run_half(Job(servers, 2), half(dtype), traffic, **options, **FP32)
@@ -354,6 +361,7 @@ def test_half_precision_takes_half_the_bytes_and_changes_no_bit(servers, traffic
     assert (counts["sent"], counts["pulled"]) == (6 * (HALF + BUFFERS), 0)
 
 
+@pytest.mark.cuda
 def test_mixed_types_are_transferred_each_in_its_own(servers, traffic, monkeypatch):
     monkeypatch.setattr(transfer, "MIXED_BYTES_MIN", 4096)
     nets, stored, counts = run_half(Job(servers), half(torch.bfloat16, mixed=True), traffic)
@@ -378,6 +386,7 @@ def test_gradients_that_are_clipped_in_float32_are_sent_in_float32(servers, traf
 
 
 @pytest.mark.parametrize("change", ["grad_dtype", "converted", "loaded"])
+@pytest.mark.cuda
 def test_changes_after_the_constructor_lose_no_bit(servers, change):
     def run(**options):
         net = half(torch.bfloat16)
