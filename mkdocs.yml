@@ -102,6 +102,7 @@ nav:
           - guide/keras.md
           - guide/jax.md
           - guide/flower.md
+          - guide/gpus.md
           - guide/cupy.md
           - guide/client.md
           - guide/libraries.md

@@ -26,7 +26,7 @@ OF_PATHS = (
 """Errors of the system that are due to a path that the user named, and not to a defect."""
 LINUX_ONLY = (
     "server", "demo", "launch", "chaos run", "chaos soak", "sim run", "sim replay", "wal verify", "wal dump",
-    "wal accept-loss", "snapshot verify",
+    "wal accept-loss", "snapshot verify", "check-gpu",
 )  # fmt: skip
 """Commands that use the server's storage code or Linux process supervision."""
 PROBLEMS_MAX = 10
@@ -49,6 +49,7 @@ COMMANDS = (
     Command("server", "run one server of a cluster", "paramserver.cli.server"),
     Command("worker", "train a bundled network as one rank", "paramserver.cli.worker"),
     Command("launch", "run N copies of a training script and restart those that fail", "paramserver.cli.launch"),
+    Command("check-gpu", "check that PyTorch trains correctly on this machine's GPU", "paramserver.cli.check_gpu"),
     Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.certs"),
     Command("status", "show nodes, groups, models and load", "paramserver.cli.status"),
     Command("health", "exit with 0 only if every group has a working leader", "paramserver.cli.health"),
