@@ -16,6 +16,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import paramserver
 from paramserver.errors import FailedPrecondition
 from paramserver.lab.processes import Child
 
@@ -52,6 +53,7 @@ def work(directory: Path) -> None:
     assert accelerator.gather({"own": own})["own"].tolist() == [1, 2]
     assert (accelerator.reduce(own, "sum").item(), accelerator.reduce(own, "mean").item()) == (3, 1.5)
     assert accelerator.gather_for_metrics([f"rank {rank}"]) == ["rank 0", "rank 1"]
+    paramserver.connect().close()  # the backend leaves the launcher's session file to the script
     with accelerator.main_process_first():
         assert Path("first").exists() == (rank == 1)
         Path("first").touch()

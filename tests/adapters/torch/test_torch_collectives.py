@@ -19,7 +19,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import paramserver
 from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.collectives import backend
-from paramserver.worker.pytorch.collectives.exchange import BYTES_MAX
+from paramserver.worker.pytorch.collectives.exchange import BYTES_MAX, Exchange
+from tests.adapters import devices
 from tests.adapters.torch.ranks import Job
 
 _launches = itertools.count()
@@ -90,6 +91,7 @@ def total(value):
     return tensor.item()
 
 
+@pytest.mark.cuda
 def test_every_operation_gives_the_result_that_pytorch_documents(launch):
     def script(rank):
         assert (dist.get_rank(), dist.get_world_size(), dist.get_backend()) == (rank, 2, "paramserver")
@@ -101,7 +103,7 @@ def test_every_operation_gives_the_result_that_pytorch_documents(launch):
             assert value.item() == result, name
 
         def own():
-            return torch.tensor([1, 2], dtype=torch.bfloat16) + 2 * rank
+            return torch.tensor([1, 2], dtype=torch.bfloat16, device=devices.DEVICE) + 2 * rank
 
         work = dist.all_reduce(value := own().requires_grad_(), async_op=True, group=dist.new_group())
         assert work.wait()
@@ -346,16 +348,68 @@ def test_a_new_launch_and_a_new_group_get_new_values_and_old_models_are_deleted(
     assert names == [f"torch.distributed.{os.environ['PARAMSERVER_LAUNCH']}"]
 
 
+def test_a_call_that_was_added_between_two_launches_does_not_get_the_stored_value_of_another(launch):
+    def script(rank):
+        with launch.training(rank) as (optimizer, step):
+            optimizer.track()
+            for _ in optimizer.model.steps(5):
+                step()
+                accuracy = total(10) if edited else None
+                loss = total(1)
+                break  # so the next launch repeats the step
+            return optimizer.model.step, accuracy, loss
+
+    edited = False
+    assert launch.start(script) == [(1, None, 2)] * 2
+    edited = True
+    launch.again()
+    assert launch.start(script) == [(1, 20, 2)] * 2
+
+
+@pytest.mark.parametrize("same", [True, False])
+def test_the_pieces_of_a_value_from_before_and_after_a_restart_are_not_mixed(launch, monkeypatch, same):
+    gather, crashed = Exchange._gather, []
+
+    def interrupted(exchange, place, start, *arguments):
+        if start and dist.get_rank() and not crashed:
+            crashed.append(True)
+            raise Crash
+        return gather(exchange, place, start, *arguments)
+
+    def script(rank):
+        dist.broadcast(value := torch.full((20_000,), 7 if same or not crashed else 8), 1)
+        return value.unique().tolist()
+
+    monkeypatch.setattr(Exchange, "_gather", interrupted)
+    for result in launch.start(script):
+        assert result == [7] if same else "rank 1 was restarted during broadcast" in result
+
+
+def test_a_call_after_a_round_of_diloco_raises(launch, servers):
+    def script(rank):
+        net = torch.nn.Linear(2, 1)
+        inner = torch.optim.SGD(net.parameters(), lr=0.1)
+        with paramserver.torch.DiLoCo(net, inner, name=launch.name, servers=servers, sync_every=1) as diloco:
+            for _ in diloco.steps(rounds=1):
+                net(torch.ones(2)).sum().backward()
+                inner.step()
+        total(1)
+
+    with pytest.raises(FailedPrecondition, match="a restarted rank could not tell all_reduce"):
+        launch.process(script, 0)
+
+
 # --- SyncBatchNorm
 
 
 def train_with_sync_batchnorm(job, rank, *, late=False, pairs=False, training=True):
     net = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2, affine=not pairs)).train(training)
+    net.to(devices.DEVICE)
     if not late:
         torch.nn.SyncBatchNorm.convert_sync_batchnorm(net)
     with job.wrap(torch.optim.SGD(net.parameters(), lr=0.1), net.named_parameters() if pairs else net, rank) as wrapped:
         torch.nn.SyncBatchNorm.convert_sync_batchnorm(net) if late else None
-        net(torch.arange(6.0).reshape(3, 2) + rank).square().sum().backward()
+        net(torch.arange(6.0, device=devices.DEVICE).reshape(3, 2) + rank).square().sum().backward()
         wrapped.step()
         return wrapped.model.step
 

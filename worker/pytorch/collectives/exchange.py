@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import linecache
+import os
 import sys
 import threading
+from dataclasses import replace
 from types import FrameType
 from typing import Any
 
@@ -19,6 +22,8 @@ import torch
 from paramserver.wire.optimizers import sgd
 from paramserver.wire.records import GATHER_BYTES_MAX, STATE_BYTES_MAX
 from paramserver.worker import plain_data
+from paramserver.worker.client import Client, connect
+from paramserver.worker.environment import SESSION
 from paramserver.worker.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -30,13 +35,15 @@ from paramserver.worker.model_gather import gather_once
 from paramserver.worker.model_steps import Steps
 from paramserver.worker.pytorch.collectives import unsupported
 from paramserver.worker.pytorch.collectives.places import Ambiguous, Place, Places
-from paramserver.worker.pytorch.connection import Connection, once_free
+from paramserver.worker.pytorch.connection import once_free
 from paramserver.worker.pytorch.settings import RESTART_TIMEOUT_S
 
 BYTES_MAX = 1 << 20
 """The size of one rank's tensors in one call."""
 PREFIX = "torch.distributed."
-_PIECE_BYTES = GATHER_BYTES_MAX - 4096
+_HEADER_BYTES = 1024
+_RANKS_WITH_FULL_PIECES = 64
+"""With more ranks, the servers limit the size of all values of a gather together."""
 _DESCRIPTION_MAX = 300
 _AMBIGUOUS = "ambiguous"
 """The key of the record that makes the error of an ambiguous call outlast a restart."""
@@ -59,9 +66,10 @@ def check_size(operation: str, tensors: list[torch.Tensor]) -> None:
         )
 
 
-def _call_site() -> str:
-    """A digest of the current stack. Raises FailedPrecondition if it contains a library that needs another backend."""
-    lines = []
+def _call_site() -> dict[str, str]:
+    """Digests of the current stack: "site" of its line numbers, and "code" of their text, which survives edits of other
+    lines. Raises FailedPrecondition if the stack contains a library that needs another backend."""
+    lines, texts = [], []
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
@@ -69,8 +77,10 @@ def _call_site() -> str:
             if module.startswith(prefix):
                 raise unsupported(library)
         lines.append((frame.f_code.co_name, frame.f_lineno))
+        if not module.startswith(("torch.", "paramserver.")):  # an upgrade must not change the digest
+            texts.append(linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0).strip())
         frame = frame.f_back
-    return hashlib.blake2b(repr(lines).encode(), digest_size=8).hexdigest()
+    return {"site": _digest(ascii(lines).encode()), "code": _digest(ascii(texts).encode())}
 
 
 class Exchange:
@@ -82,12 +92,13 @@ class Exchange:
         self._places = Places()
         self._lock = threading.RLock()
         self._closing = contextlib.ExitStack()
-        self._connection: Connection | None = None
+        self._piece = GATHER_BYTES_MAX * _RANKS_WITH_FULL_PIECES // max(ranks, _RANKS_WITH_FULL_PIECES) - _HEADER_BYTES
+        self._client: Client | None = None
         self._models: dict[str, Model] = {}
 
     def close(self) -> None:
         with self._lock:
-            self._connection, self._models = None, {}
+            self._client, self._models = None, {}
             self._closing.close()
 
     def observe(self, event: str, steps: Steps, number: int) -> None:
@@ -99,7 +110,7 @@ class Exchange:
             if self._places.in_set_up:
                 # A restarted rank that makes an additional set-up call finds this value, and does not wait.
                 with contextlib.suppress(Ambiguous):
-                    self._gather(self._places.next(""), 0, self._entry("", _LOOP, b""), "the first step")
+                    self._gather(self._places.next(""), 0, self._entry({"site": ""}, _LOOP, b""), "the first step")
             if event == "end" and steps.step == number and not spec.mode.asynchronous:
                 # This ends the wait of ranks in a call of the last step that a restarted rank has skipped.
                 gather_once(steps, None, number, "dist/end", self.timeout)
@@ -117,26 +128,36 @@ class Exchange:
         site, operation = _call_site(), operation[:_DESCRIPTION_MAX]
         data = plain_data.dumps(tensors, f"the input of {operation}", 2 * BYTES_MAX)
         with self._lock:
-            place = self._next(operation, site)
-            entries = self._gather(place, 0, self._entry(site, operation, data), operation)
-            self._check(place, site, operation, entries)
+            place, own = self._next(operation, site["site"]), self._entry(site, operation, data)
+            entries = self._gather(place, 0, own, operation)
+            if self._is_outdated(own, entries):
+                place = replace(place, key=f"{place.key}/{_digest(self._launch.encode())[:8]}")
+                entries = self._gather(place, 0, own, operation)
+            self._check(place, site["site"], operation, entries)
             pieces = [[entry["data"] for entry in entries]]
-            for start in range(_PIECE_BYTES, max(entry["size"] for entry in entries), _PIECE_BYTES):
-                if len(pieces) == 1 and entries[self._rank]["digest"] != _digest(data):
+            for start in range(self._piece, max(entry["size"] for entry in entries), self._piece):
+                if len(pieces) == 1 and entries[self._rank]["digest"] != own["digest"]:
                     data = b""  # the pieces of two processes must not be mixed
-                pieces.append(self._gather(place, start, data[start : start + _PIECE_BYTES], operation))
+                pieces.append(self._gather(place, start, data[start : start + self._piece], operation))
         found = [b"".join(own) for own in zip(*pieces, strict=True)]
         for rank, entry in enumerate(entries):
             if len(found[rank]) != entry["size"]:
                 raise FailedPrecondition(
                     f"rank {rank} was restarted during {operation}, {place.description}, and then had another value",
-                    f"make the value reproducible, or keep it below {_PIECE_BYTES} bytes",
+                    f"make the value reproducible, or keep it below {self._piece} bytes",
                 )
         return [plain_data.loads(one) for one in found]
 
-    def _entry(self, site: str, operation: str, data: bytes) -> dict[str, Any]:
-        call = {"launch": self._launch, "site": site, "operation": operation}
-        return call | {"size": len(data), "digest": _digest(data), "data": data[:_PIECE_BYTES]}
+    def _is_outdated(self, own: dict[str, Any], entries: list[dict[str, Any]]) -> bool:
+        """Whether an earlier launch has stored another call in this place, because the script was edited since."""
+        if all(entry["launch"] == self._launch for entry in entries):
+            return False
+        edited = own["operation"] != "barrier" and entries[self._rank]["code"] != own["code"]
+        return edited or any(entry["operation"] != own["operation"] for entry in entries)
+
+    def _entry(self, site: dict[str, str], operation: str, data: bytes) -> dict[str, Any]:
+        call = {"launch": self._launch, **site, "operation": operation}
+        return call | {"size": len(data), "digest": _digest(data), "data": data[: self._piece]}
 
     def _next(self, operation: str, site: str) -> Place:
         try:
@@ -172,7 +193,8 @@ class Exchange:
         if absent := sorted(set(range(self._ranks)) - set(values.ranks)):
             raise FailedPrecondition(
                 f"the ranks {absent} left the run or were restarted past {operation}, {place.description}",
-                "call optimizer.track() before the loop, so that a restarted rank repeats the end of its last step",
+                "call optimizer.track() before the loop, so that a restarted rank repeats the end of its last step; "
+                "if you have edited this call since the last launch, resume once with the old code",
             )
         return list(values)
 
@@ -182,10 +204,10 @@ class Exchange:
         """None is the launch's model."""
         name = name or PREFIX + self._launch
         if name not in self._models:
-            if self._connection is None:
-                self._connection = Connection(None, None, RESTART_TIMEOUT_S)
-                self._closing.callback(self._connection.close)
-            client, zeros = self._connection.client, {"unused": np.zeros(1, np.float32)}
+            if self._client is None:  # with its own session file, because the script's client locks the launcher's
+                session = os.environ.get(SESSION)
+                self._client = self._closing.enter_context(connect(session_file=session and f"{session}.collectives"))
+            client, zeros = self._client, {"unused": np.zeros(1, np.float32)}
             options: dict[str, Any] = {"rank": self._rank, "ranks": self._ranks, "timeout": self.timeout}
             model = once_free(
                 lambda: client.model(name, {"unused": (1,)}, optimizer=sgd(1.0), initial=zeros, **options)
@@ -194,7 +216,7 @@ class Exchange:
             if name == PREFIX + self._launch:
                 self._check_not_ambiguous(steps_of(model))
                 if self._rank == 0:
-                    self._delete_earlier_launches(self._connection, name)
+                    self._delete_earlier_launches(client, name)
             self._models[name] = model
         return self._models[name]
 
@@ -203,13 +225,13 @@ class Exchange:
         if index and (record := steps.get_record(0, _AMBIGUOUS, index[0].rank, self.timeout)[0]) is not None:
             raise FailedPrecondition(plain_data.loads(record.value))
 
-    def _delete_earlier_launches(self, connection: Connection, name: str) -> None:
+    def _delete_earlier_launches(self, client: Client, name: str) -> None:
         """The launches of one command differ only after the last dot. The servers keep a model that is in use."""
         command, dot, _ = self._launch.rpartition(".")
         with contextlib.suppress(ParameterServerError):
-            for other in connection.client.models() if dot else ():
+            for other in client.models() if dot else ():
                 if other.name.startswith(f"{PREFIX}{command}.") and other.name != name and not other.ranks_held:
-                    connection.client.delete(other.name)
+                    client.delete(other.name)
 
 
 def _digest(data: bytes) -> str:
