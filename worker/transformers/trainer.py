@@ -22,6 +22,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.pytorch import collectives
 from paramserver.worker.pytorch.embeddings import check_no_tables
 from paramserver.worker.pytorch.random_state import random_state_kept
 from paramserver.worker.pytorch.run_facts import data_digest, plain_settings
@@ -242,6 +243,9 @@ class Trainer(transformers.Trainer):
             optimizer.close()
 
         self._closing.callback(disconnect)
+        if collectives.is_active():
+            self.callback_handler.callbacks.insert(0, sections := _Sections(optimizer))
+            self._closing.callback(self.remove_callback, sections)
         return optimizer
 
     def _check_run(self, run: RunIdentity, finished: bool) -> None:
@@ -378,3 +382,16 @@ class Trainer(transformers.Trainer):
             self._total_loss_scalar = (self._total_loss_scalar + self._tr_loss.item()) * share
             self._tr_loss.zero_()
         return super()._finalize_training(*positional, **keywords)
+
+
+class _Sections(transformers.TrainerCallback):
+    """Tells the "paramserver" backend of `torch.distributed` where the code that a restart repeats begins."""
+
+    def __init__(self, optimizer: DistributedOptimizer) -> None:
+        self._model = optimizer.model
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        collectives.report(self._model, "epoch", int(state.epoch or 0))
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        collectives.report(self._model, "end", state.max_steps)

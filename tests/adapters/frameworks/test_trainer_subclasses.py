@@ -199,6 +199,17 @@ class Kill(transformers.TrainerCallback):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+class Collectives(transformers.TrainerCallback):
+    """Calls `torch.distributed` in each part of the loop. A restarted rank repeats some of these calls."""
+
+    def on_train_begin(self, args, state, control, **_):
+        total = torch.tensor(args.process_index + 1)
+        torch.distributed.all_reduce(total)
+        assert total == 3
+
+    on_epoch_begin = on_step_begin = on_step_end = on_epoch_end = on_train_end = on_train_begin
+
+
 def train_all(directory, system):
     sys.argv[1:] = ["--model", str(directory / "tiny"), "--steps", "4", *["--ddp"] * (system == "ddp")]
     sys.argv += ["--output", str(directory / f"example-{system}")]
@@ -210,9 +221,10 @@ def train_all(directory, system):
 
 
 def job(directory):
-    transformers.trainer.DEFAULT_CALLBACKS.append(Kill)
+    transformers.trainer.DEFAULT_CALLBACKS += [Kill, Collectives]
+    torch.distributed.init_process_group("paramserver")
     train_all(directory, "ours")
-    assert not torch.distributed.is_initialized()
+    torch.distributed.destroy_process_group()
     ranks = {"rank": int(os.environ["RANK"]), "world_size": 2}
     torch.distributed.init_process_group("gloo", init_method=f"file://{directory}/store", **ranks)
     train_all(directory, "ddp")
