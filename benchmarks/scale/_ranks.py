@@ -49,6 +49,7 @@ def joined(cluster: Cluster, ranks: int, blocks: int) -> Iterator[list[paramserv
 
         models = [model for some in threads.map(join, range(CLIENTS)) for model in some]
         yield sorted(models, key=lambda model: model.rank or 0)
+        list(threads.map(lambda client: client.close(release=False), clients))
 
 
 def gradients_of(step: int, ranks: int, blocks: int) -> Flat:

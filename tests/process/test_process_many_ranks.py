@@ -7,6 +7,8 @@ import paramserver
 from benchmarks.scale import ranks_failover
 from paramserver.errors import ResourceExhausted
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.worker.cluster.awaited_ranks import FIRST_S, first_s
+from paramserver.worker.transport.retry import TIMEOUT_S
 
 
 @pytest.mark.timeout(300)
@@ -30,3 +32,8 @@ def test_a_model_whose_ranks_cannot_all_get_their_streams_is_rejected():
         with pytest.raises(ResourceExhausted, match="--streams-max is 5"):
             client.model("elastic", ones, **options)
         assert first.push_pull(ones).result().version == 1
+
+
+def test_only_a_few_of_many_ranks_ask_early_which_rank_a_step_waits_for():
+    assert [sum(first_s(rank, ranks) == FIRST_S for rank in range(ranks)) for ranks in (64, 1024)] == [64, 16]
+    assert first_s(1023, 1024) < TIMEOUT_S

@@ -11,6 +11,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.awaited import awaited
 from paramserver.wire.errors import Refusal
 from paramserver.wire.listing import listed
+from paramserver.wire.spec import RANKS_DEFAULT
 from paramserver.worker.transport.network import Method, Network
 
 log = logging.getLogger("paramserver")
@@ -18,10 +19,19 @@ log = logging.getLogger("paramserver")
 FIRST_S, INTERVAL_S_MAX = 2.0, 16.0
 LOG_AFTER_S = 30.0
 CALL_S = 2.0
+RANKS_AT_ONCE, STAGGER_S = 16, 25.0
+"""A status lists every rank, so the servers' cost is quadratic if all ranks ask whenever a step is slow. In a model
+with more than 64 ranks, only the lowest few ask after FIRST_S. The others ask STAGGER_S later."""
+
+
+def first_s(rank: int | None, ranks: int) -> float:
+    """How long the rank waits before it first asks."""
+    return FIRST_S + (STAGGER_S if ranks > RANKS_DEFAULT and (rank or 0) >= RANKS_AT_ONCE else 0)
 
 
 class AwaitedRanks:
-    def __init__(self, network: Network, addresses: Callable[[], Sequence[str]], model: int) -> None:
+    def __init__(self, network: Network, addresses: Callable[[], Sequence[str]], model: int, first_s: float) -> None:
+        self._first_s = first_s
         self._network, self._addresses, self._model = network, addresses, model
         self._task: asyncio.Task[None] | None = None
         self.text = ""
@@ -31,7 +41,7 @@ class AwaitedRanks:
     def watching(self) -> Iterator[None]:
         """Keep `text` current during a wait on the event loop. A short wait causes no call."""
         self.text = ""
-        timer = asyncio.get_running_loop().call_later(FIRST_S, self._start)
+        timer = asyncio.get_running_loop().call_later(self._first_s, self._start)
         try:
             yield
         finally:
@@ -44,7 +54,7 @@ class AwaitedRanks:
         self._task = self._task or asyncio.create_task(self._watch())
 
     async def _watch(self) -> None:
-        waited_s, logged = FIRST_S, ""
+        waited_s, logged = self._first_s, ""
         while True:
             statuses = await asyncio.gather(*map(self._status, self._addresses()))
             self.text, found = "", awaited(statuses).get(self._model)

@@ -24,7 +24,7 @@ from paramserver.wire.layout import Layout
 from paramserver.wire.listing import listed
 from paramserver.wire.spec import GradientCodec, Mode
 from paramserver.wire.tables.keys import Hashes
-from paramserver.worker.cluster.awaited_ranks import AwaitedRanks
+from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, first_s
 from paramserver.worker.cluster.catalogue import Catalogue, Description, Shard
 from paramserver.worker.cluster.discovery import Cluster, Watchers
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
@@ -159,7 +159,8 @@ class Engine:
 
     @cached_property
     def awaited(self) -> AwaitedRanks:
-        return AwaitedRanks(self._network, lambda: self.servers, self.model.model)
+        delay_s = first_s(self.rank, self.model.spec.ranks)
+        return AwaitedRanks(self._network, lambda: self.servers, self.model.model, delay_s)
 
     @property
     def servers(self) -> list[str]:
