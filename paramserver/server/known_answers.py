@@ -21,7 +21,7 @@ from paramserver.wire.checksum import digest
 from paramserver.wire.codecs import SCHEMES, Values, decode, encode
 from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.norms import norm_of
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec, adagrad, adam, sgd
+from paramserver.wire.optimizers import KINDS, OptimizerSpec, adagrad, adam, sgd
 from paramserver.wire.optimizers.interface import Update
 from paramserver.wire.spec import RANKS_DEFAULT, ModelSpec
 from paramserver.wire.tables.batches import merged, summed
@@ -100,7 +100,7 @@ def known_answers() -> dict[str, bytes]:
     """By optimizer, codec, and for the sums: the digest of what it makes of the fixed inputs here, 16 bytes each."""
     answers = {}
     with np.errstate(all="ignore"):
-        for kind, optimizer in OPTIMIZERS.items():
+        for kind, optimizer in KINDS.items():
             answers[kind] = digest([part for example in optimizer.examples() for part in _run(example)])
         answers[SUMS] = _sum_digest([_numbers(seed) for seed in range(7)])
         answers[ELASTIC] = _sum_digest([_numbers(seed) for seed in (0, 2, 3, 6)])
@@ -116,7 +116,7 @@ def known_answers() -> dict[str, bytes]:
 
 
 def _expected() -> dict[str, bytes]:
-    texts = {kind: optimizer.known_answer for kind, optimizer in OPTIMIZERS.items()} | {
+    texts = {kind: optimizer.known_answer for kind, optimizer in KINDS.items()} | {
         SUMS: SUMS_ANSWER,
         ELASTIC: ELASTIC_ANSWER,
         ROUNDS: ROUNDS_ANSWER,

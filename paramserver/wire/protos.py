@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Reason, Refusal, invalid, refuse_problems
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
+from paramserver.wire.optimizers import KINDS, OPTIMIZERS, OptimizerSpec
 from paramserver.wire.spec import (
     BLOCK_BYTES_DEFAULT,
     Codec,
@@ -97,10 +97,10 @@ def optimizer_from_proto(message: Any) -> OptimizerSpec:
     if kind in _OWN_MESSAGES:
         own = getattr(message, kind)
         return OPTIMIZERS[kind](**{field.name: getattr(own, field.name) for field in own.DESCRIPTOR.fields})
-    if own.kind not in OPTIMIZERS:
+    if own.kind not in KINDS:
         raise invalid("optimizer", f"one of {', '.join(OPTIMIZERS)}", own.kind or "none of them")
     try:
-        return OPTIMIZERS[own.kind].of({parameter.name: parameter.value for parameter in own.parameters})
+        return KINDS[own.kind].of({parameter.name: parameter.value for parameter in own.parameters})
     except ValueError as error:
         raise invalid("optimizer", str(error), ", ".join(parameter.name for parameter in own.parameters)) from None
 

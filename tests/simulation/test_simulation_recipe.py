@@ -9,7 +9,10 @@ from collections import Counter
 
 import pytest
 
-from paramserver.lab.simulation.campaign import RECIPE, run_one
+from paramserver.lab.simulation.campaign import RECIPE, draw_case, run_one
+from paramserver.lab.simulation.recipe import RecipeLoad
+from paramserver.lab.simulation.system import run_load
+from paramserver.wire.optimizers import Replace
 
 OTHER_GRADIENTS = "blocks with other gradients than the step's first"
 OTHER_RANKS = "blocks with other ranks than the step's first"
@@ -79,6 +82,16 @@ def test_a_rank_that_restarts_in_a_step_that_was_applied_in_part_finishes_it() -
 @pytest.mark.parametrize("seed", [72, 85])
 def test_an_elastic_rank_that_was_left_behind_can_withdraw_and_gather(seed: int) -> None:
     run(seed, "rank stood still", "steps withdrawn", "gathers")
+
+
+def test_a_model_that_stores_the_mean_has_it_through_faults() -> None:
+    counts: Counter[str] = Counter()
+    for seed in (4, 5):
+        drawn = draw_case(seed, kind=RECIPE)
+        report = run_load(drawn, RecipeLoad(seed=seed, load_ms=drawn.options.load_ms, optimizer=Replace()))
+        report.raise_if_failed()
+        counts.update(report.counts)
+    assert counts["leaders killed between staging and release"]
 
 
 def test_the_same_seed_gives_the_same_run() -> None:

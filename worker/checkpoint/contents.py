@@ -28,7 +28,7 @@ from paramserver.wire.checksum import digest
 from paramserver.wire.clocks import Clocks
 from paramserver.wire.layout import FLOAT, Layout
 from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
+from paramserver.wire.optimizers import KINDS, OptimizerSpec
 from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.records import Record
 from paramserver.wire.runs import names_of
@@ -323,7 +323,7 @@ def _groups_to_json(spec: ModelSpec) -> dict[str, Any]:
 
 def _optimizer_from_json(said: Mapping[str, Any]) -> OptimizerSpec:
     numbers = dict(said)
-    made = OPTIMIZERS[numbers.pop("kind")]
+    made = KINDS[numbers.pop("kind")]
     if not all(isinstance(one, bool | int | float) for one in numbers.values()):
         raise ValueError("numbers expected")
     return made.of(numbers)

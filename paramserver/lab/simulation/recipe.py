@@ -25,17 +25,18 @@ from paramserver.server.catalogue.state import Model
 from paramserver.server.shard.commands import UpdateBlock
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Result, Several, Updated
-from paramserver.wire.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
+from paramserver.wire.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
 from paramserver.wire.spec import Mode, TensorSpec
 
 AMBUSH_PROBABILITY = 0.1
 
 
 class RecipeLoad(SystemLoad):
-    def __init__(self, *, seed: int, load_ms: int) -> None:
+    def __init__(self, *, seed: int, load_ms: int, optimizer: OptimizerSpec | None = None) -> None:
         source = stream(seed, "recipe")
         super().__init__(seed=seed, load_ms=load_ms, mode=source.choice((Mode.FIXED, Mode.FIXED, Mode.ELASTIC)))
-        optimizer = source.choice((sgd(0.1), momentum(0.05), adam(0.01), adamw(0.01), adagrad(0.1), rmsprop(0.01)))
+        drawn = source.choice((sgd(0.1), momentum(0.05), adam(0.01), adamw(0.01), adagrad(0.1), rmsprop(0.01)))
+        optimizer = optimizer or drawn
         tensors = (
             TensorSpec("a", (37, 31)),
             TensorSpec("b", (source.randrange(1, 900),), group=1),

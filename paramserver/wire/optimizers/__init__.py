@@ -6,17 +6,22 @@ from paramserver.wire.optimizers.adam import Adam, adam
 from paramserver.wire.optimizers.adamw import AdamW, adamw
 from paramserver.wire.optimizers.interface import OptimizerSpec
 from paramserver.wire.optimizers.momentum import Momentum, momentum
+from paramserver.wire.optimizers.replace import Replace
 from paramserver.wire.optimizers.rmsprop import RMSprop, rmsprop
 from paramserver.wire.optimizers.sgd import Sgd, sgd
 
 OPTIMIZERS: dict[str, type[OptimizerSpec]] = {one.kind: one for one in (Sgd, Momentum, Adam, AdamW, Adagrad, RMSprop)}
 """By the name that flags, checkpoints and messages call them."""
 
+KINDS = OPTIMIZERS | {Replace.kind: Replace}
+"""The optimizers, and the update of models whose optimizer runs on the workers."""
+
 EXPECTED = f"{either(f'{kind}()' for kind in OPTIMIZERS)} of paramserver"
 """What a call says that takes an optimizer and got something else."""
 
 __all__ = [
     "EXPECTED",
+    "KINDS",
     "OPTIMIZERS",
     "Adagrad",
     "Adam",
@@ -24,6 +29,7 @@ __all__ = [
     "Momentum",
     "OptimizerSpec",
     "RMSprop",
+    "Replace",
     "Sgd",
     "adagrad",
     "adam",
