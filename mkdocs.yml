@@ -93,11 +93,12 @@ nav:
   - Guides:
       - Frameworks:
           - guide/pytorch.md
-      - guide/collectives.md
+          - guide/collectives.md
+          - guide/optimizers.md
           - guide/slow-links.md
           - guide/recipes.md
           - guide/transformers.md
-      - guide/accelerate.md
+          - guide/accelerate.md
           - guide/lightning.md
           - guide/keras.md
           - guide/jax.md

@@ -206,6 +206,7 @@ class Model:
             DeadlineExceeded: The call timed out.
             DeviceFailed: Copying to a GPU failed. Only this error leaves `out` partly overwritten.
         """
+        self._steps.settle(min_version if version is None else version)
         future = self._pulls.start(tensors, version, min_version, consistency, if_newer_than, timeout, out)
         return self._calls.result(future)
 
@@ -616,6 +617,7 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`Client.save`][paramserver.Client.save].
         """
+        self._steps.settle(step)
         return self._calls.result(self._handle.save(path, step, timeout, progress, weights_only))
 
     def close(self, *, release: bool = True) -> None:

@@ -26,8 +26,10 @@ from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded, Loader
 from paramserver.worker.checkpoint.runs import name_of
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
+from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
 from paramserver.worker.checkpoint.tables import with_max_rows
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, Round
+from paramserver.worker.cluster.companions import delete_companions
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.runs import models_behind
@@ -183,12 +185,18 @@ class ModelAdmin:
             check_version("step", step)
         savers, directory = [self._saver()], Path(os.path.expanduser(path)).parent
 
+        def saver() -> Saver:
+            savers.append(made := self._saver())
+            made.weights_only, made.directory = weights_only, directory
+            return made
+
         async def read(tell: Progress) -> list[Checkpoint]:
             fragments = []
             for model in await models_behind(self._catalogue, name):
-                savers.append(saver := self._saver())
-                saver.weights_only, saver.directory = weights_only, directory
-                fragments.append(await saver.run(model.spec.name, step, tell))
+                if not weights_only and await has_shared_state(self._catalogue, model):
+                    fragments.append(await read_with_shared_state(self._catalogue, saver, model, step, tell))
+                else:
+                    fragments.append(await saver().run(model.spec.name, step, tell))
             return fragments
 
         return self._start_writing(name, path, read, lambda: savers[-1].why(), timeout, progress, weights_only)
@@ -312,6 +320,7 @@ class ModelAdmin:
                 first, *_ = [await load(*pair) for pair in zip(fragments, targets, strict=True)]
             finally:
                 self._loads.discard(target)
+            await delete_companions(self._catalogue, first, keep_own=True)
             return Loaded(target, first.model, first.generation, min(one.step for one in fragments), size)
 
         return self._calls.start(work(), timeout, f"loading {str(place)!r}", loader.why)
@@ -389,6 +398,7 @@ class ModelAdmin:
             *fragments, found = await models_behind(self._catalogue, name)
             for model in (found, *reversed(fragments)):
                 await self._catalogue.delete(model, force=force)
+            await delete_companions(self._catalogue, found, keep_own=False)
             if found.spec.mode is Mode.PUBLISHED:
                 with contextlib.suppress(NotFound):
                     for part in itertools.count():

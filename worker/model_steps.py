@@ -16,7 +16,7 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import numpy as np
@@ -75,6 +75,17 @@ class SelectedWeights(StagedWeights):
         self.selection = Selection()
 
 
+@dataclass(slots=True)
+class WorkerSteps:
+    """The progress of an optimizer that runs on the workers. The model on the servers follows it."""
+
+    step: int
+    settle: Callable[[int | None], None]
+    """Waits for the upload in flight."""
+    grad_norm: float | None = None
+    skipped: bool = False
+
+
 class Steps:
     """The steps of one handle. The public methods of `Model` document the arguments and errors."""
 
@@ -90,6 +101,7 @@ class Steps:
         """Called by `until` before it yields a step, and before it ends."""
         self.when_finished: Callable[[], None] | None = None
         """Called if a loop has no step left when it begins. It may raise."""
+        self.on_worker: WorkerSteps | None = None
         self._handover: Handover | None = None
         """The step that was begun and is not finished yet."""
         self._given: Tensors | None = None
@@ -120,10 +132,12 @@ class Steps:
     @property
     def step(self) -> int:
         self._handle.calls.check_process()
-        return self._handle.engine.step
+        return self._handle.engine.step if self.on_worker is None else self.on_worker.step
 
     @property
     def grad_norm(self) -> float | None:
+        if self.on_worker is not None:
+            return self.on_worker.grad_norm
         norm = self._handle.engine.norm
         if self._handle.plan.max_grad_norm is None or not self.pushed:
             return None
@@ -131,7 +145,7 @@ class Steps:
 
     @property
     def skipped(self) -> bool:
-        return self._handle.engine.norm == SKIPPED
+        return self._handle.engine.norm == SKIPPED if self.on_worker is None else self.on_worker.skipped
 
     @property
     def identical(self) -> bool:
@@ -161,6 +175,11 @@ class Steps:
         if self.in_flight:
             raise FailedPrecondition(f"step {self.step} is still in flight", "wait() for it first")
 
+    def settle(self, version: int | None = None) -> None:
+        """Called before the script reads the model from the servers, possibly a certain version."""
+        if self.on_worker is not None:
+            self.on_worker.settle(version)
+
     def warn_finished(self, until: int, unit: str) -> None:
         if self.when_finished is not None:
             self.when_finished()
@@ -174,6 +193,7 @@ class Steps:
                 self.between_steps()
             if (step := self.step) >= until:
                 self.report("end", until)
+                self.settle()
                 return
             self.report("step")
             yield step

@@ -24,10 +24,12 @@ from paramserver.worker.pytorch import collectives
 from paramserver.worker.pytorch.gradients import Scaling
 from paramserver.worker.pytorch.hyperparameters import check_no_state
 from paramserver.worker.pytorch.multi_process import MultiProcess
+from paramserver.worker.pytorch.own_optimizers import OwnOptimizers, reason_for_workers
 from paramserver.worker.pytorch.participant import Participant
 from paramserver.worker.pytorch.process_group import ProcessGroup, is_distributed
 from paramserver.worker.pytorch.single_process import SingleProcess
 from paramserver.worker.pytorch.sync_batchnorm import SyncBatchNorms
+from paramserver.worker.pytorch.worker_update import WorkerUpdate
 from paramserver.worker.run_identity import RunIdentity
 
 __all__ = ["DistributedOptimizer"]
@@ -39,8 +41,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
     """A fault-tolerant replacement for DistributedDataParallel (DDP) and the optimizer that is used with it.
 
     The servers average the gradients of all ranks, clip the mean as `clip_grad_norm_` does under DDP if `max_grad_norm`
-    is set, and run the optimizer. `track` makes a restarted worker resume the whole script. It also trains the
-    module's `Embedding` and `EmbeddingBag` tables. This is a context manager.
+    is set, and run the optimizer. An optimizer that they lack runs on the workers. `track` makes a restarted worker
+    resume the whole script. It also trains the module's `Embedding` and `EmbeddingBag` tables. This is a context
+    manager.
     """
 
     _step_supports_amp_scaling = True
@@ -48,7 +51,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def __init__(
         self,
-        optimizer: torch.optim.Optimizer | OptimizerSpec,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | OptimizerSpec,
         named_parameters: torch.nn.Module | Iterable[tuple[str, torch.nn.Parameter]] | Iterable[dict[str, Any]],
         *,
         name: str,
@@ -62,12 +65,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
         process_group: ProcessGroup | None = None,
         store_frozen: bool = True,
         local_update: bool = False,
+        update_on: Literal["servers", "workers"] | None = None,
         **options: Any,
     ) -> None:
         """Open or create the model, take a rank, and set the module to the model's weights: at first those of rank 0.
 
         Args:
-            optimizer: SGD, Adam, AdamW, Adagrad or RMSprop of `torch.optim`, with any parameter groups; or one of
+            optimizer: any `torch.optim.Optimizer`, a list of them with different parameters, or one of
                 paramserver's, such as `paramserver.adam(1e-3)`.
             named_parameters: the module. With `net.named_parameters()` in its place, buffers
                 are not stored. Parameters may be float32, bfloat16 or float16, on any device.
@@ -94,6 +98,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 instead of downloading the weights afterwards. It is faster where the network is the limit, gives
                 bit-identical weights, and keeps the optimizer state in this worker's host memory. As under DDP,
                 `backward()` waits for the other ranks, and `.grad` then holds the mean, unless `overlap` is False.
+            update_on: where the optimizer runs. None chooses the servers for SGD, Adam, AdamW, Adagrad and RMSprop, and
+                the workers for any other. On the workers, `backward()` waits for the other ranks as under DDP, and the
+                script may change `.grad` and the weights. Each step then also uploads the weights and optimizer state.
             **options: those of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
                 block_bytes, initial_rows, reject_norm, and clip_norm, which clips each rank's own gradient.
 
@@ -109,18 +116,23 @@ class DistributedOptimizer(torch.optim.Optimizer):
         options |= {"unused": unused, "timeout": timeout, "max_grad_norm": max_grad_norm, "store_frozen": store_frozen}
         options["local_update"] = local_update
         participant: Participant
+        given: Any = optimizer
+        if (reason := reason_for_workers(given, update_on)) is not None:
+            participant = WorkerUpdate(self, given, named_parameters, reason, process_group=process_group, **options)
         # The released versions treat each process as a rank if a subclass is given a DDP module.
-        if process_group is not None or (type(self) is DistributedOptimizer and is_distributed(named_parameters)):
+        elif process_group is not None or (type(self) is DistributedOptimizer and is_distributed(named_parameters)):
             if collectives.is_active():
                 raise collectives.unsupported("a process group as one rank (DDP, FSDP2 or process_group=)")
-            participant = MultiProcess(self, optimizer, named_parameters, process_group=process_group, **options)
+            participant = MultiProcess(self, given, named_parameters, process_group=process_group, **options)
         else:
-            participant = SingleProcess(self, optimizer, named_parameters, **options)
+            participant = SingleProcess(self, given, named_parameters, **options)
         settings = participant.settings
         super().__init__(settings.parameters(), settings.defaults())
         self._stock = settings.optimizer if settings.grouped else None
         if self._stock is not None:
             self.param_groups = self._stock.param_groups  # shared, so a scheduler may be attached to either optimizer
+        if isinstance(self._stock, OwnOptimizers):
+            self.state = self._stock.state
         self._participant = participant
         self._timeout = timeout
         self._norms = SyncBatchNorms(named_parameters, self.param_groups, participant.processes)
@@ -215,8 +227,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Store this rank's state with every step, and restore it now if the run is being resumed.
 
         Call this once, after creating the objects and before the loop. The state consists of the objects, the
-        hyperparameters, the global random number generators and the buffers; it is limited to 1 MiB per step. After a
-        restart `model.step` may move back by one: that step is computed again, but it is not applied twice.
+        hyperparameters, the global random number generators and the buffers; it is limited to 1 MiB per step, except
+        for objects that are equal on all ranks, such as an average of the weights. After a restart `model.step` may
+        move back by one: that step is computed again, but it is not applied twice.
         The call also covers the other open optimizers of this thread, which may add objects with their own `track`.
 
         Args:
@@ -252,17 +265,36 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._participant.begin_step()
         collectives.report(self.model, "step")
 
+    def flush(self) -> None:
+        """Wait until the servers have the weights after the last step. Every rank must call this.
+
+        An optimizer that runs on the workers otherwise stores them when the next step begins, or in `close`.
+
+        Raises:
+            FailedPrecondition: the ranks have different weights or state. The error names the tensor.
+            DeadlineExceeded: another rank did not make the call.
+        """
+        self._participant.flush()
+
     def state_dict(self) -> dict[str, Any]:
-        """The hyperparameters and the step. Moments stay on the servers; `model.save` includes them. Raises nothing."""
+        """The hyperparameters, the step, and the state of an optimizer that runs on the workers. Other moments stay on
+        the servers; `model.save` includes them. Raises nothing."""
+        if isinstance(self._stock, OwnOptimizers):
+            return self._stock.state_dict() | {"step": self.model.step}
         return super().state_dict() | ({} if self._stock is None else {"step": self.model.step})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore the hyperparameters.
+        """Restore the hyperparameters, and the state of an optimizer that runs on the workers.
 
         Raises:
             FailedPrecondition: the state dict is of another step than the servers' model.
-            InvalidArgument: it contains the moments of a PyTorch optimizer.
+            InvalidArgument: it contains moments, and the optimizer runs on the servers.
         """
+        if isinstance(self._stock, OwnOptimizers):
+            self._participant.accept_checkpoint(state_dict.get("step", 0))
+            self._stock.load_state_dict(state_dict)
+            self.param_groups, self.state = self._stock.param_groups, self._stock.state
+            return
         check_no_state(state_dict.get("state", {}).values())
         self._participant.accept_checkpoint(state_dict.get("step", self.model.step))
         groups = self.param_groups

@@ -49,6 +49,7 @@ from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
+from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, RankTaken
 from paramserver.worker.publish.contents import Contents
 from paramserver.worker.publish.publisher import KEEP_MAX, Publisher
@@ -365,6 +366,8 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
         name, model = summary.name, client.describe(summary.name)
         if model.spec.mode is Mode.PUBLISHED:
             others += [name] if any((name, one.digest.hex()) not in versions for one in model.published) else []
+        elif owner_of(model) is not None:
+            continue  # the load of its owner has created it
         elif name not in models:
             others.append(name)
         elif _is(client, model, folder / models[name].stored.file):

@@ -15,11 +15,13 @@ from pathlib import Path
 from types import TracebackType
 
 from paramserver.admin.backup_folder import BackupError, Progress, StoredToken
+from paramserver.wire.optimizers import Replace
 from paramserver.wire.spec import Mode
 from paramserver.wire.versions import needed_together
 from paramserver.worker.checkpoint.save import SMALLEST_LEASE_MS, Saved
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description, PinGrant, PublishedVersion, published_of, rates_of
+from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import NotFound, ParameterServerError
 from paramserver.worker.publish.subscriber import HOLD_S
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
@@ -40,6 +42,8 @@ class Cut:
         self._client = client
         self._catalogue = client._catalogue
         self._pins: dict[int, tuple[Description, PinGrant]] = {}
+        self._owners: set[int] = set()
+        """The models that have companions."""
         calls = client._calls
         answer = calls.result(
             calls.start(self._catalogue.cut(), CUT_TIMEOUT_S, "a cut of the cluster", lambda: self._catalogue.problem)
@@ -62,6 +66,9 @@ class Cut:
                 model = replace(now, rates=rates_of(one.model), published=published_of(one.model))
                 if model.spec.mode is Mode.PUBLISHED:
                     self.published.append(model)
+                elif (owner := owner_of(model)) is not None:  # a companion is saved with its owner
+                    self._release(model, one.pin)
+                    self._owners.add(owner)
                 elif one.pin:
                     self.trained.append(model)
                     self._pins[model.model] = model, PinGrant(one.pin, one.step, answer.lease_ms)
@@ -82,7 +89,15 @@ class Cut:
         """As `Client.save`, of the version at that moment."""
         # The save renews this pin, and releases it before it writes the file: the others must not depend on it then.
         _, pin = self._pins.pop(model.model)
+        if model.model in self._owners or isinstance(model.spec.optimizer, Replace):
+            self._release(model, pin.pin)  # its shared state may have been at another step at that moment
+            return self._client.save(model.spec.name, path, timeout=timeout_s, progress=progress)
         return self._client._calls.result(self._client._start_save_pinned(model, pin, path, timeout_s, progress))
+
+    def _release(self, model: Description, pin: int) -> None:
+        if pin:
+            calls = self._client._calls
+            calls.result(calls.start(self._catalogue.release_pin(model, pin), None, "releasing a pin"))
 
     def holds(self, version: PublishedVersion) -> bool:
         """Whether the servers keep it until it was read: the newest of each name, and what that is made of."""

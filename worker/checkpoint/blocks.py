@@ -21,7 +21,7 @@ import numpy.typing as npt
 from paramserver.wire import clocks
 from paramserver.wire.block_runs import runs_of
 from paramserver.wire.codecs import floats
-from paramserver.wire.layout import FLOAT, Layout
+from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.records import Record
 from paramserver.wire.tables.pages import Page
 from paramserver.wire.tables.spec import TableSpec
@@ -91,6 +91,12 @@ class BlockReader:
         found = await self._puller(lambda _: None).versions(consistency=LINEARIZABLE)
         parts = await self._pages.part_versions() if self._layout.spec.tables else []
         return [found[block] for block in range(self._layout.blocks)] + parts
+
+    async def weights(self, version: int) -> Flat:
+        """Read one of the two versions that the servers keep without a pin. Raises Gone."""
+        weights = np.zeros(self._layout.elements, FLOAT)
+        await self._puller(lambda _: None).pull(Want(version=version), weights)
+        return weights
 
     async def read(self, step: int, arrived: Callable[[int], None], updated: Collection[int] = ()) -> Blocks:
         """Read version `step`, waiting for it if necessary. `updated`: the blocks that are one version further."""

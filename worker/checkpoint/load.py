@@ -21,6 +21,7 @@ from paramserver.wire.frames import NEXT_WEIGHTS_PART
 from paramserver.wire.layout import Flat, Layout
 from paramserver.wire.records import Record
 from paramserver.wire.tables.pages import Page
+from paramserver.worker.checkpoint import shared_state
 from paramserver.worker.checkpoint.contents import Checkpoint, Unfinished
 from paramserver.worker.checkpoint.tables import SavedTable
 from paramserver.worker.cluster.catalogue import Catalogue, Description, LoadGrant
@@ -150,7 +151,11 @@ class Loader:
             await loader.load(grant.model, grant.epoch)
         values = RankValues(self._network, self._cluster, self._routes, self._catalogue, grant.model)
         for record in checkpoint.records:
-            await values.put(None, record)
+            if record.key == shared_state.KEY:  # before the model opens, so that it never lacks that state
+                store = shared_state.store_in(record, grant.model)
+                await self.run(store, store.spec.name, lambda _done, _total: None)
+            else:
+                await values.put(None, record)
         return await open_(grant.model, grant.epoch)
 
     async def _send_unfinished(self, grant: LoadGrant, unfinished: Unfinished, layout: Layout) -> None:

@@ -15,7 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from paramserver.wire.layout import Layout
+from paramserver.wire.layout import Flat, Layout
+from paramserver.wire.records import Record
 from paramserver.worker.checkpoint.blocks import BlockReader, Blocks, ReadTable
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.tables import COUNTS
@@ -59,7 +60,7 @@ class Saved:
     size: int
 
 
-class _PinnedTooFar(Exception):
+class PinnedTooFar(Exception):
     """The pin was placed ahead of training, which then stopped more than one step before it."""
 
 
@@ -126,7 +127,7 @@ class Saver:
                 if step is None or not await self._is_unfinished(model, step):
                     raise
                 pin = await self._catalogue.pin(model, None)
-            with contextlib.suppress(_PinnedTooFar):
+            with contextlib.suppress(PinnedTooFar):
                 return await self.read(model, pin, progress, rates, exact=pin.step == step)
 
     async def _is_unfinished(self, model: Description, step: int) -> bool:
@@ -145,10 +146,10 @@ class Saver:
         """Read a version that is pinned, and release it. `rates()`: asked when it was read. `exact`: wait for that
         version even if training stalls. As `run` otherwise."""
         self.model = model
-        async with self._released(model, pin):
+        async with self.released(model, pin):
             self.step = pin.step
             pulling = self._pull(model, pin, progress, exact=exact)
-            blocks = await beside(pulling, self._keep(model, pin))
+            blocks = await beside(pulling, self.keep(model, pin))
             known = await rates()
             if model.spec.tables and self.read_table is None:
                 await self._check_not_grown(model, blocks)
@@ -165,6 +166,18 @@ class Saver:
             rates=needed_rates(known, blocks.step),
             origin=f"cluster {self._cluster.identity.hex()}, model {model.model}, generation {model.generation}",
         )
+
+    async def lowest_version(self, model: Description) -> int:
+        return min(await self._reader(model).versions())
+
+    async def read_unpinned(self, model: Description, version: int) -> Flat:
+        """The weights of a version, while training stalls at that one or the next. Raises Gone."""
+        return await self._reader(model).weights(version)
+
+    async def records(self, model: Description, step: int) -> tuple[Record, ...]:
+        """The newest record of every key and rank, up to that step."""
+        values = RankValues(self._network, self._cluster, self._routes, self._catalogue, model)
+        return await values.all((step,) * model.spec.ranks)
 
     async def _check_not_grown(self, model: Description, blocks: Blocks) -> None:
         """The rows and the admission counts that were read must fit the spec that the checkpoint gets."""
@@ -215,7 +228,7 @@ class Saver:
                 continue
             versions = await reader.versions()
             if min(versions) < pinned - 1:
-                raise _PinnedTooFar
+                raise PinnedTooFar
             if min(versions) < pinned:
                 updated = {block for block, version in enumerate(versions) if version == pinned}
                 with contextlib.suppress(Gone):  # training has resumed
@@ -253,7 +266,7 @@ class Saver:
         )
 
     @contextlib.asynccontextmanager
-    async def _released(self, model: Description, pin: PinGrant) -> AsyncIterator[None]:
+    async def released(self, model: Description, pin: PinGrant) -> AsyncIterator[None]:
         try:
             yield
         finally:
@@ -261,7 +274,7 @@ class Saver:
                 async with asyncio.timeout(RELEASE_TIMEOUT_S):
                     await self._catalogue.release_pin(model, pin.pin)
 
-    async def _keep(self, model: Description, pin: PinGrant) -> None:
+    async def keep(self, model: Description, pin: PinGrant) -> None:
         while True:
             await asyncio.sleep(max(pin.lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000)
             try:

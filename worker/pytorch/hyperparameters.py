@@ -14,7 +14,9 @@ from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
 from paramserver.wire.optimizers.interface import decimal
 from paramserver.worker.errors import InvalidArgument
 
-USE_DILOCO = "paramserver.torch.DiLoCo works with any optimizer"
+USE_WORKERS = (
+    "with one process per rank, any optimizer runs on the workers (update_on=), and DiLoCo takes any optimizer"
+)
 USE_ADAM = "Adam updates a paramserver.torch.Embedding as SparseAdam does"
 GROUPS_CACHED = 256
 
@@ -46,17 +48,13 @@ class Hyperparameters:
         """Raises InvalidArgument for an optimizer that the servers cannot run."""
         self._name = type(optimizer).__name__
         translation = _TRANSLATIONS.get(type(optimizer))
-        if translation is None and isinstance(getattr(optimizer, "optimizer", None), torch.optim.Optimizer):
-            raise InvalidArgument(
-                f"optimizer {self._name} is a wrapper around another optimizer",
-                "create the DistributedOptimizer first, and pass it to accelerator.prepare()",
-            )
+        check_not_wrapped(optimizer)
         if translation is None:
             supported = either(kind.__name__ for kind in _TRANSLATIONS)
             sparse = isinstance(optimizer, torch.optim.SparseAdam)
             raise InvalidArgument(
                 f"optimizer {type(optimizer).__module__}.{self._name} is not supported",
-                f"the servers run {supported} of torch.optim; {USE_ADAM if sparse else USE_DILOCO}",
+                f"the servers run {supported} of torch.optim; {USE_ADAM if sparse else USE_WORKERS}",
             )
         check_no_state(optimizer.state.values())
         if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
@@ -80,9 +78,33 @@ class Hyperparameters:
     def _read(self, group: Mapping[str, Any]) -> OptimizerSpec:
         for option, allowed in self._unsupported.items():
             if group.get(option, allowed) != allowed:
-                raise InvalidArgument(f"{self._name}({option}={group[option]}) is not supported", USE_DILOCO)
+                raise InvalidArgument(f"{self._name}({option}={group[option]}) is not supported", USE_WORKERS)
         values = {**group, **dict(zip(("beta1", "beta2"), group.get("betas", ()), strict=False))}
         return self._spec(*(float(values[_TORCH_NAMES.get(name, name)]) for name in self._fields))
+
+
+def lacked_by_servers(optimizer: torch.optim.Optimizer) -> str | None:
+    """The optimizer or option that the servers lack, or None if they can run it."""
+    name, translation = type(optimizer).__name__, _TRANSLATIONS.get(type(optimizer))
+    if translation is None:
+        return name
+    for group in optimizer.param_groups:
+        for option, allowed in {**_NEVER, **translation.unsupported}.items():
+            if group.get(option, allowed) != allowed:
+                return f"{name}({option}={group[option]})"
+    mixed = len({bool(group.get("decoupled_weight_decay")) for group in optimizer.param_groups}) > 1
+    return f"{name} with two kinds of weight decay" if mixed else None
+
+
+def check_not_wrapped(optimizer: object) -> None:
+    """Raises InvalidArgument for the wrapper of a framework, which must be the outermost optimizer."""
+    inner = getattr(optimizer, "optimizer", None)
+    modules = {kind.__module__.partition(".")[0] for kind in type(optimizer).__mro__}
+    if isinstance(inner, torch.optim.Optimizer) and modules & {"accelerate", "lightning", "pytorch_lightning"}:
+        raise InvalidArgument(
+            f"optimizer {type(optimizer).__name__} is a wrapper around another optimizer",
+            "create the DistributedOptimizer first, and pass it to accelerator.prepare()",
+        )
 
 
 def check_no_state(states: Iterable[Mapping[str, Any]]) -> None:
@@ -90,7 +112,8 @@ def check_no_state(states: Iterable[Mapping[str, Any]]) -> None:
     if any(state and float(state.get("step", 1)) for state in states):
         raise InvalidArgument(
             "the optimizer's state (momentum, moments) cannot be transferred to the servers",
-            "load only the module's weights; to resume a run of paramserver, use `paramserver model load`",
+            "load only the module's weights, or pass update_on='workers'; to resume a run of paramserver, use "
+            "`paramserver model load`",
         )
 
 

@@ -99,6 +99,11 @@ class Participant(abc.ABC):
         self.gradients.tracker = tracker
         tracker.announce()
 
+    def flush(self) -> None:
+        """Wait until the servers have the result of the last step."""
+        if self.tracker is not None:
+            self.tracker.wait()
+
     def begin_step(self) -> None:
         if self.tracker is None:
             self._check_before_first_step()

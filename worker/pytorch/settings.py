@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.wire.optimizers import OptimizerSpec, Replace
 from paramserver.worker.client import Client
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 from paramserver.worker.model import Model
@@ -35,10 +35,13 @@ class Settings:
         """
         self._owner = owner
         self.optimizer = optimizer
-        self.hyperparameters = None if isinstance(optimizer, OptimizerSpec) else Hyperparameters(optimizer)
+        self.hyperparameters = self._translate(optimizer)
         self.unused = unused or self.DEFAULT_UNUSED
         if self.unused not in self.UNUSED:
             raise InvalidArgument(f"unused {unused!r}", f"expected one of {', '.join(map(repr, self.UNUSED))}")
+
+    def _translate(self, optimizer: Any) -> Hyperparameters | None:
+        return None if isinstance(optimizer, OptimizerSpec) else Hyperparameters(optimizer)
 
     @property
     def grouped(self) -> bool:
@@ -57,6 +60,8 @@ class Settings:
             return once_free(lambda: open_with(optimizer=groups[0], param_groups=groups))
         except SpecMismatch as mismatch:
             found = mismatch.found
+            if found is not None and isinstance(found.optimizer, Replace):
+                raise other_place(mismatch, "the workers", "update_on='workers'") from None
             if found is None or len(found.param_groups) != len(groups) or found.optimizer.kind != groups[0].kind:
                 raise
         # Every step carries its hyperparameters, so those that the model was created with do not matter.
@@ -82,3 +87,14 @@ class Settings:
 
     def check(self) -> None:
         """Called before a step is submitted. Raises FailedPrecondition for a change that the model cannot follow."""
+
+
+def other_place(mismatch: SpecMismatch, place: str, remedy: str) -> SpecMismatch:
+    """The error for a model whose optimizer runs elsewhere than this script's."""
+    assert mismatch.found is not None
+    return SpecMismatch(
+        f"the optimizer of model {mismatch.found.name!r} runs on {place}, and this script's does not",
+        f"use the same optimizer on every rank and after a restart ({remedy}), or a new model name",
+        found=mismatch.found,
+        asked=mismatch.asked,
+    )

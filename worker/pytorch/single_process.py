@@ -25,10 +25,12 @@ from paramserver.worker.pytorch import frozen, loading, run_facts
 from paramserver.worker.pytorch.connection import Connection
 from paramserver.worker.pytorch.gradients import Gradients, Scaling
 from paramserver.worker.pytorch.hyperparameters import to_torch
+from paramserver.worker.pytorch.large_objects import SharingTracker
 from paramserver.worker.pytorch.mean_gradients import MeanGradients
 from paramserver.worker.pytorch.participant import Participant
 from paramserver.worker.pytorch.process_group import wrappers_around
 from paramserver.worker.pytorch.settings import Settings
+from paramserver.worker.pytorch.shared_state import SharedState
 from paramserver.worker.pytorch.tables import ModuleTables
 from paramserver.worker.pytorch.tracking import Tracker
 from paramserver.worker.pytorch.transfer import Transfer
@@ -42,6 +44,7 @@ log = logging.getLogger("paramserver")
 
 
 class SingleProcess(Participant):
+    SETTINGS = Settings
     gradients: Gradients
 
     def __init__(
@@ -68,7 +71,7 @@ class SingleProcess(Participant):
         if isinstance(optimizer, OptimizerSpec):
             self.settings = Ungrouped(owner, optimizer, unused, timeout)
         else:
-            self.settings = Settings(owner, optimizer, unused)
+            self.settings = self.SETTINGS(owner, optimizer, unused)
         settings = self.settings
         self._owner, self._timeout = owner, timeout
         self.restored = False
@@ -91,6 +94,8 @@ class SingleProcess(Participant):
             self.model = self._open_model(**options)
             undo.callback(self.model.close)
             self._steps = steps = steps_of(self.model)
+            self.shared = SharedState(self.client, self.model, timeout)
+            undo.callback(self.shared.close)
             self.transfer = Transfer(self.model, self._weights, options, timeout)
             self._opened_at = self.model.step
             current = initial == run_facts.weights_digest(self._weights.parameters.values())
@@ -159,7 +164,7 @@ class SingleProcess(Participant):
                 gradients.scale_lost |= scaling is not None and scaling.scale is not None
             raise
         gradients.done()
-        self._warn_if_identical()
+        self._warn_if_identical(self._steps.identical)
         self.started = True
         self._run.stepped()
         return True
@@ -197,9 +202,9 @@ class SingleProcess(Participant):
             self._check_wrappers()
             self._check_weights(may_restore=False)
 
-    def _warn_if_identical(self) -> None:
+    def _warn_if_identical(self, identical: bool) -> None:
         model = self.model
-        if self._steps.identical and not self._warned:
+        if identical and not self._warned:
             self._warned = True
             log.warning(
                 "all ranks of model %r sent identical gradients in step %d, so they probably use the same batches; "
@@ -235,7 +240,8 @@ class SingleProcess(Participant):
 
     def _new_tracker(self, objects: dict[str, Any]) -> Tracker:
         beginning = self._check_before_first_step
-        return Tracker(self.model, self._weights, self.settings.param_groups, objects, self._timeout, beginning)
+        groups = self.settings.param_groups
+        return SharingTracker(self.shared, self.model, self._weights, groups, objects, self._timeout, beginning)
 
     def rewind(self) -> None:
         self.rewind_to(self.model.step - 1)

@@ -375,6 +375,7 @@ class Trainer(transformers.Trainer):
 
     def _finalize_training(self, *positional: Any, **keywords: Any) -> Any:
         self._connected._participant.check_run(RunIdentity.check_finished)  # a run may have stopped early
+        self._connected.flush()  # before the best model replaces the last one
         if steps := self.state.global_step:
             self._combine_totals()
             # Transformers divides by the steps of this process, but the total includes those before a restart.

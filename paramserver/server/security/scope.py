@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
+from paramserver.wire import companions
 from paramserver.wire.spec import Mode, composed
 from paramserver.wire.versions import SEPARATOR, whole_name
 
@@ -18,6 +19,7 @@ INTERNAL = (
     (re.compile(r"0|[1-9][0-9]*"), Mode.ROUNDS),  # DiLoCo's fragments
     (re.compile(r"buffers"), Mode.FIXED),  # the initial buffers of a PyTorch module
     (re.compile(r"lightning"), Mode.FIXED),  # Lightning's collective calls
+    (companions.SUFFIX, Mode.FIXED),  # mean gradients and shared state
 )
 """The suffix after `NAME.` of each internal model, and the mode of that model."""
 

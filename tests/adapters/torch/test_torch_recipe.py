@@ -233,7 +233,7 @@ def test_saved_weights_load_strictly_and_a_checkpoint_continues_the_run(servers,
 def test_what_the_servers_cannot_run_is_named(servers, make, words):
     net = Net()
     with pytest.raises(errors.InvalidArgument, match=words):
-        Job(servers).wrap(make(net.parameters()), net)
+        Job(servers).wrap(make(net.parameters()), net, update_on="servers")
 
 
 def test_moments_of_an_optimizer_that_has_made_steps_are_not_dropped_silently(servers):

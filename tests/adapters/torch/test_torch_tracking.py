@@ -268,7 +268,7 @@ def test_other_objects_than_before_the_restart_are_named(servers):
 
 @pytest.mark.parametrize(
     ("value", "words"),
-    [(object(), r"\['value'\] is a object, which cannot be stored"), (torch.zeros(1 << 18), "the limit is 1048576")],
+    [(object(), r"\['value'\] is a object, which cannot be stored"), (bytes(1 << 20), "the limit is 1048576")],
     ids=["not plain data", "too large"],
 )
 def test_state_that_cannot_be_stored_is_named_and_nothing_is_applied(servers, value, words):

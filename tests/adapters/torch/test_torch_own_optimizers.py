@@ -1,0 +1,321 @@
+"""Optimizers that run on the workers compute what DDP does, and bad input gets an error that names its cause."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+import pytest
+import torch
+
+import paramserver
+from benchmarks.recipe.optimizers import Lamb, Lion
+from paramserver import errors
+from paramserver.lab.cluster import Cluster
+from paramserver.torch import DistributedOptimizer, Embedding
+from tests.adapters.torch.own import MUON, Run, assert_same, reference
+from tests.adapters.torch.ranks import Job, Net, assert_equal, groups_of, loss_of, step_once
+
+REJECTED = {"LBFGS": "needs a closure", "SparseAdam": "the mean gradient is dense"}
+STOCK = {name: kind for name, kind in vars(torch.optim).items() if isinstance(kind, type) and name != "Optimizer"}
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with Cluster(1) as cluster:
+        yield cluster.endpoints
+
+
+def only(kind, **options):
+    return lambda groups, lr: [kind(groups, lr=lr, **options)]
+
+
+MAKERS = {name: only(kind) for name, kind in STOCK.items() if name not in REJECTED}
+MAKERS |= {"Muon": MUON, "Lion": only(Lion), "LAMB": only(Lamb), "amsgrad": only(torch.optim.Adam, amsgrad=True)}
+
+
+@pytest.mark.parametrize("name", MAKERS)
+def test_every_optimizer_matches_ddp_through_a_restart(servers, name):
+    run = Run(servers, MAKERS[name], kills=[(1, 2, "stepped")], update_on="workers", block_bytes=8192)
+    for found in run.train(4):
+        assert_same(found, reference(MAKERS[name], 4))
+    assert not run.kills
+
+
+@pytest.mark.parametrize("name", REJECTED)
+def test_the_other_optimizers_of_pytorch_are_rejected_by_name(servers, name):
+    net = Net()
+    with pytest.raises(errors.InvalidArgument, match=f"{name} is not supported.*{REJECTED[name]}"):
+        Job(servers).wrap(STOCK[name](net.parameters()), net)
+
+
+@pytest.mark.parametrize(
+    ("make", "logged"),
+    [(Lion, "Lion"), (partial(torch.optim.Adam, amsgrad=True), "Adam(amsgrad=True)"), (torch.optim.Adam, None)],
+)
+def test_only_an_optimizer_that_the_servers_lack_runs_on_the_workers(servers, caplog, make, logged):
+    net = Net()
+    with caplog.at_level(logging.WARNING), Job(servers).wrap(make(net.parameters(), lr=0.1), net) as optimizer:
+        for step in range(2):
+            step_once(net, optimizer, step)
+        assert (optimizer.model.spec.optimizer.kind == "replace") == bool(logged)
+    assert caplog.text.count(f"the servers do not run {logged}") == bool(logged)
+
+
+def compare(servers, loop, *, net=Net, make=Lamb, steps=3, **options):
+    """One rank gives the bits of the plain optimizer, although it restarts before every step."""
+    job, theirs = Job(servers), net()
+    plain = make(theirs.parameters(), lr=0.01)
+    for step in range(steps):
+        ours = net()
+        with job.wrap(make(ours.parameters(), lr=0.01), ours, update_on="workers", **options) as optimizer:
+            assert optimizer.model.step == step
+            loop(ours, optimizer, step)
+        loop(theirs, plain, step)
+        assert_equal(ours, theirs)
+
+
+@pytest.mark.cuda
+def test_gradient_edits_clamping_buffers_and_unused_parameters(servers):
+    def loop(net, optimizer, step):
+        optimizer.zero_grad()
+        loss_of(net, step, branch=step == 2).backward()  # the branch gets its state late
+        net.first.bias.grad.clamp_(-0.01, 0.01)
+        optimizer.step()
+        net.first.weight.data.clamp_(-0.3, 0.3)
+
+    compare(servers, loop, net=partial(Net, norm=True), steps=4)
+
+
+def test_a_backward_pass_after_the_last_step_is_not_used_by_the_next_run(servers):
+    def loop(net, optimizer, step):
+        step_once(net, optimizer, step)
+        loss_of(net, 77).backward()
+
+    compare(servers, loop)
+
+
+def test_reentrant_checkpointing_with_tied_weights(servers):
+    def loop(net, optimizer, step):
+        optimizer.zero_grad()
+        x = torch.full((2, 40), 1.0 + step, device=net.first.weight.device)
+        torch.utils.checkpoint.checkpoint(net.last, net.first(x), use_reentrant=True).sum().backward()
+        optimizer.step()
+
+    compare(servers, loop)
+
+
+def test_gradients_that_are_set_by_hand(servers):
+    def loop(net, optimizer, step):
+        gradients = torch.autograd.grad(loss_of(net, step), list(net.parameters()))
+        for parameter, gradient in zip(net.parameters(), gradients, strict=True):
+            parameter.grad = gradient
+        optimizer.step()
+
+    compare(servers, loop)
+
+
+class Odd(torch.optim.Optimizer):
+    """Its state grows, changes shape, has other types and layouts than the parameters, and is partly in attributes."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr, "dtype": torch.float64})
+        self.count, self.scale = 0, torch.ones(())
+
+    def step(self, closure=None):
+        self.count += 1
+        self.scale = self.scale * 0.9
+        for parameter in self.param_groups[0]["params"]:
+            state = self.state[parameter]
+            state["history"] = torch.cat([state.get("history", parameter.new_zeros(0)), parameter.grad.flatten()] * 3)
+            state["mean"] = state.get("mean", 0) + parameter.grad.t().to(self.param_groups[0]["dtype"]) / 3
+            state["phase"] = state.get("phase", "") + "x"
+            update = state["mean"].t() / self.count + state["history"].mean() * len(state["phase"])
+            parameter.data.sub_((update * self.scale * self.param_groups[0]["lr"]).to(parameter.dtype))
+
+
+@pytest.mark.cuda
+def test_state_that_grows_and_has_other_types(servers):
+    def loop(net, optimizer, step):
+        optimizer.zero_grad()
+        net(torch.ones(2, 40).to(net.first.weight) * (1 + step)).square().mean().backward()
+        optimizer.step()
+
+    compare(servers, loop, net=lambda: Net().bfloat16(), make=Odd, steps=4, block_bytes=65536)
+    with paramserver.connect(servers) as client:
+        newest = max(one.model for one in client.models() if "." not in one.name)
+        (store,) = (one.name for one in client.models() if f".state-{newest}-" in one.name)
+    assert f"-{newest}-4-" in store
+
+
+def test_accumulation_without_no_sync_survives_a_restart_in_any_pass(servers):
+    def trained(kills):
+        job = Job(servers, 2)
+
+        def train(rank):
+            net = Net()
+            try:
+                with job.wrap(Lamb(net.parameters(), 0.01), net, rank) as optimizer:
+                    if rank == 1 and optimizer.model.step:
+                        loss_of(net, 99).backward()  # a warm-up before the loop belongs to no step
+                    for step in optimizer.model.steps(4):
+                        optimizer.zero_grad()
+                        for part in range(4):
+                            loss_of(net, 4 * step + part, rank).backward()
+                            if (rank, step, part) in kills:
+                                raise InterruptedError(kills.remove((rank, step, part)))
+                        optimizer.step()
+            except InterruptedError:
+                return train(rank)
+            return net
+
+        return job.run(train)
+
+    calm, _ = trained([])
+    for net in trained([(1, 0, 1), (0, 1, 3), (1, 2, 0), (1, 3, 2)]):
+        assert_equal(net, calm)
+
+
+@pytest.mark.parametrize("how", ["scaler", "skip"])
+def test_an_overflow_on_one_rank_skips_the_step_on_all(servers, how):
+    job, options = Job(servers, 2), {"non_finite": paramserver.NonFinite.SKIP} if how == "skip" else {}
+
+    def train(rank):
+        net, skipped = Net(), []
+        scaler = torch.amp.GradScaler(net.first.weight.device.type, init_scale=8.0, enabled=how == "scaler")
+        with job.wrap(Lion(net.parameters(), 0.01), net, rank, max_grad_norm=1.0, **options) as optimizer:
+            for step in optimizer.model.steps(3):
+                optimizer.zero_grad()
+                before = net.first.bias.clone()
+                scaler.scale(loss_of(net, step, rank) * (torch.inf if (rank, step) == (1, 1) else 1)).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                skipped.append((optimizer.model.skipped, torch.equal(before, net.first.bias)))
+        return skipped, scaler.get_scale(), optimizer.grad_norm
+
+    first, second = job.run(train)
+    assert first == second
+    assert first[:2] == ([(False, False), (True, True), (False, False)], 4.0 if how == "scaler" else 1.0)
+
+
+def test_a_non_finite_gradient_is_rejected_and_leaves_no_trace(servers):
+    def loop(net, optimizer, step):
+        if isinstance(optimizer, DistributedOptimizer):
+            loss_of(net, 55).add(net.first.bias.sum() * torch.nan).backward()
+            with pytest.raises(errors.NonFinite, match=r"first\.bias"):
+                optimizer.step()
+        step_once(net, optimizer, step)
+
+    compare(servers, loop)
+
+
+def test_weights_that_are_loaded_after_the_constructor_are_only_the_initial_ones(servers):
+    job, theirs = Job(servers), Net(seed=5)
+    plain = Lion(theirs.parameters(), 0.01)
+    for until in (1, 2):
+        net = Net()
+        with job.wrap(Lion(net.parameters(), 0.01), net) as optimizer:
+            net.load_state_dict(Net(seed=5).state_dict())
+            for step in optimizer.model.steps(until):
+                step_once(net, optimizer, step)
+                step_once(theirs, plain, step)
+        assert_equal(net, theirs)
+
+
+# --- bad input
+
+
+class Random(Lion):
+    def step(self, closure=None):
+        self.param_groups[0]["params"][1].data.add_(torch.rand(()))
+
+
+class Unstorable(Lion):
+    def step(self, closure=None):
+        self.state[self.param_groups[0]["params"][1]]["solver"] = object()
+
+
+@pytest.mark.parametrize(
+    ("makers", "message"),
+    [
+        ((Random, Random), r"parameters\['first.bias'\] has other values"),
+        ((Lion, Lamb), "the optimizer is '(Lion|Lamb)' and '(Lion|Lamb)'"),
+        ((Lion, lambda parameters, lr: Lion(parameters, 2 * lr)), r"param_groups\[0\]\['lr'\] is 0.0\d and 0.0\d"),
+    ],
+    ids=["random", "class", "rate"],
+)
+def test_ranks_that_diverge_get_an_error_and_store_nothing(servers, makers, message):
+    job = Job(servers, 2)
+
+    def train(rank, make, steps):
+        net = Net()
+        with job.wrap(make(net.parameters(), 0.01), net, rank) as optimizer:
+            for step in optimizer.model.steps(steps):
+                step_once(net, optimizer, step, rank)
+        return net
+
+    def fail(rank):
+        with pytest.raises(errors.FailedPrecondition, match=f"diverged before step 1: on ranks . and ., {message}"):
+            train(rank, makers[rank], 2)
+
+    job.run(fail)
+    corrected = job.run(lambda rank: train(rank, Lion, 2))
+    job.name += "-new"
+    assert_equal(corrected[0], job.run(lambda rank: train(rank, Lion, 2))[1])
+
+
+def test_state_that_cannot_be_stored_is_named(servers):
+    net = Net()
+    with (
+        pytest.raises(errors.InvalidArgument, match=r"\['first.bias'\]\['solver'\] is a object"),
+        Job(servers).wrap(Unstorable(net.parameters(), 0.1), net) as optimizer,
+    ):
+        step_once(net, optimizer, 0)
+
+
+def test_an_optimizer_that_hides_other_optimizers_is_rejected(servers):
+    net = Net()
+    outer = Lion(groups_of(net), 0.1)
+    outer.inner = MUON(groups_of(net), 0.1)
+    with pytest.raises(errors.InvalidArgument, match=r"Lion\.inner holds an optimizer.*pass a list"):
+        Job(servers).wrap(outer, net)
+
+
+def test_a_run_resumes_only_with_its_own_optimizer(servers):
+    job, net = Job(servers), Net()
+    with job.wrap(Lion(net.parameters(), 0.1), net) as optimizer:
+        step_once(net, optimizer, 0)
+    with pytest.raises(errors.FailedPrecondition, match="trained with Lion, but the script uses Lamb"):
+        job.wrap(Lamb(net.parameters(), 0.1), net)
+    with pytest.raises(errors.SpecMismatch, match="runs on the workers"):
+        job.wrap(torch.optim.Adam(net.parameters()), net)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"mode": paramserver.asp()}, "asynchronous training"),
+        ({"mode": paramserver.bsp(elastic=True)}, "elastic training"),
+        ({"codec": "int8"}, "codec='int8'"),
+        ({"clip_norm": 1.0}, "clip_norm"),
+        ({"weights_codec": "bf16"}, "weights_codec"),
+        ({"process_group": object()}, "process group"),
+        ({"table": True}, "the embedding table 'table"),
+    ],
+)
+def test_combinations_that_cannot_work_are_rejected_by_name(servers, options, message):
+    net, options = Net(), dict(options)
+    if options.pop("table", False):
+        net.table = Embedding(10, 4)
+    with pytest.raises(errors.InvalidArgument, match=rf"{message}.* is not supported .* on the workers \(Lion\)"):
+        Job(servers).wrap(Lion(net.parameters(), 0.1), net, **options)
+
+
+def test_the_original_optimizer_and_a_second_tracked_one_are_rejected(servers):
+    net, other = Net(), Net()
+    with Job(servers).wrap(lion := Lion(net.parameters(), 0.1), net) as optimizer:
+        with pytest.raises(errors.FailedPrecondition, match="original Lion"):
+            lion.step()
+        optimizer.track()
+        with pytest.raises(errors.FailedPrecondition, match="pass a list of optimizers"):
+            Job(servers).wrap(torch.optim.Adam(other.parameters()), other)

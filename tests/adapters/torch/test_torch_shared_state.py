@@ -1,0 +1,233 @@
+"""State that all ranks share survives every kill, and is part of checkpoints and backups."""
+
+from __future__ import annotations
+
+import re
+import sys
+import tarfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import paramserver
+from benchmarks.recipe.optimizers import Lion
+from paramserver import errors
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.worker.model_shares import Shares
+from tests.adapters.torch import own
+from tests.adapters.torch.own import MUON, Average, Run, assert_same, reference
+from tests.adapters.torch.ranks import Job, Net, step_once
+from tests.unit.cli.launchers import ROOT, Launcher
+
+PLACES = {
+    "workers": {"make": MUON},
+    "servers": {"make": lambda groups, lr: [torch.optim.AdamW(groups, lr=lr)], "max_grad_norm": 0.5},
+}
+STEPS = 6
+everywhere = pytest.mark.parametrize("place", PLACES)
+
+
+@pytest.fixture(scope="module")
+def expected(servers):
+    return {"workers": reference(MUON, STEPS), "servers": Run(servers, **PLACES["servers"]).train(STEPS)[0]}
+
+
+@pytest.fixture(autouse=True)
+def kills_during_uploads(monkeypatch):
+    def start(self, *arguments):
+        getattr(own.current, "reach", lambda _: None)("state" if ".state-" in self.model.name else "weights")
+        original(self, *arguments)
+
+    original = Shares.start
+    monkeypatch.setattr(Shares, "start", start)
+    monkeypatch.setattr(own, "current", threading.local())
+
+
+@pytest.mark.parametrize(
+    ("place", "marks", "ranks"),
+    [("workers", True, (1,)), ("workers", False, (0, 1)), ("servers", True, (0, 1)), ("servers", False, (1,))],
+)
+def test_no_kill_changes_a_bit(servers, expected, place, marks, ranks):
+    points = [(0, "stepped"), (1, "state"), (2, "begun"), (3, "averaged"), (4, "state"), (5, "stepped")]
+    points += [(5, "weights")] if place == "workers" else []
+    run = Run(servers, kills=[(rank, *point) for rank in ranks for point in points], **PLACES[place])
+    run.marks = marks
+    for found in run.train(STEPS):
+        assert_same(found, expected[place])
+    assert not run.kills
+
+
+@pytest.mark.parametrize("marks", [True, False], ids=["steps()", "range()"])
+@everywhere
+def test_a_finished_run_is_extended_from_the_servers_or_a_checkpoint(servers, expected, tmp_path, place, marks):
+    run = Run(servers, **PLACES[place])
+    run.marks = marks
+    run.train(3)
+    with paramserver.connect(servers, timeout=60) as client:
+        assert client.save(run.name, tmp_path / "run.npz").step == 3
+        assert_same(run.train(STEPS)[0], expected[place])
+        client.load(tmp_path / "run.npz")
+        run.acknowledged.clear()
+        assert_same(run.train(STEPS)[1], expected[place])
+        assert sum(one.name.startswith(f"{run.name}.") for one in client.models()) == 1 + (place == "workers")
+        client.delete(run.name)
+        assert not [one for one in client.models() if one.name.partition(".")[0] == run.name]
+
+
+def test_a_checkpoint_of_a_job_that_died_between_two_uploads(servers, expected, tmp_path):
+    run = Run(servers, kills=[(0, 3, "state"), (1, 3, "state")])
+    run.restarts = False
+
+    def after_weights(run_):
+        if run_.step == 2:
+            update = run_.optimizer._participant
+            update.shared.upload = lambda before_moving: (before_moving(), own.current.reach("state"))
+
+    run.train(STEPS, after_weights)
+    with paramserver.connect(servers, timeout=60) as client:
+        assert client.model(run.name).pull(min_version=3).version == 3
+        assert client.save(run.name, tmp_path / "run.npz").step == 2
+        client.load(tmp_path / "run.npz", name=(copy := Run(servers)).name)
+    assert_same(copy.train(STEPS)[0], expected["workers"])
+
+
+@everywhere
+def test_a_checkpoint_during_training(servers, tmp_path, place):
+    run, saving, last = Run(servers, ranks=1, **PLACES[place]), [], {}
+
+    def until_saved(state):
+        last[state.step + 1] = own.result_of(state.net, state.average) | {"average": state.average.values.clone()}
+        if state.step == 2:
+            saving.append(pool.submit(client.save, run.name, tmp_path / "run.npz"))
+        if saving and saving[0].done() and state.step > saving[0].result().step:
+            raise own.Killed
+
+    run.restarts = False
+    with paramserver.connect(servers, timeout=60) as client, ThreadPoolExecutor() as pool:
+        run.train(10**6, until_saved)
+        client.load(tmp_path / "run.npz", name=(copy := Run(servers, ranks=1, **PLACES[place])).name)
+    assert_same(copy.train(max(last))[0], last[max(last)])
+
+
+def test_all_servers_and_workers_die_and_a_backup_resumes_elsewhere(servers, expected, tmp_path):
+    with Cluster(1) as cluster, Cluster(1) as other:
+        runs = {
+            place: Run(cluster.endpoints, kills=[(0, 2, "stepped"), (1, 2, "stepped")], **PLACES[place])
+            for place in PLACES
+        }
+        for run in runs.values():
+            run.restarts = False
+            run.train(STEPS)
+        cluster.kill(1)
+        cluster.start_server(1)
+        for run in runs.values():
+            run.train(4)
+        for where, verb in ((cluster, "create"), (other, "restore")):
+            done = where.command("backup", verb, str(tmp_path / "backup"), timeout_s=100)
+            assert done.returncode == 0, done.stdout + done.stderr
+        for place, run in runs.items():
+            run.servers = other.endpoints
+            assert_same(run.train(STEPS)[0], expected[place])
+
+
+def test_readers_get_only_the_weights_of_each_step(servers, tmp_path, caplog):
+    net = Net()
+    with (
+        paramserver.connect(servers, timeout=60) as client,
+        Job(servers).wrap(Lion(net.parameters(), 0.1), net) as optimizer,
+    ):
+        for step in optimizer.model.steps(2):
+            step_once(net, optimizer, step)
+        name, weights = optimizer.model.name, {key: one.cpu() for key, one in net.state_dict().items()}
+        followed = paramserver.Subscriber(client, name).pull(min_version=2)
+        assert followed.version == 2
+        assert_same({key: followed.torch()[key] for key in weights}, weights)
+        optimizer.model.save(tmp_path / "weights.npz", weights_only=True)
+        with np.load(tmp_path / "weights.npz") as saved:
+            assert_same({key: torch.from_numpy(saved[key]) for key in saved if "/" not in key}, weights)
+        step_once(net, optimizer, 2)
+        assert not caplog.text.count("optimizer.flush()")
+        assert (optimizer.model.pull().version, caplog.text.count("optimizer.flush()")) == (2, 1)
+        with pytest.raises(errors.FailedPrecondition, match="version 3 when that step begins"):
+            optimizer.model.save(tmp_path / "early.npz", step=3)
+        optimizer.flush()
+        assert optimizer.model.pull().version == 3
+
+
+@pytest.mark.parametrize(("size", "message"), [(0, "has other values"), (10**6, r"is float32 \(\d+,\) and float32")])
+def test_large_state_that_differs_between_ranks_is_named(servers, size, message):
+    job = Job(servers, 2)
+
+    def train(rank):
+        net = Net()
+        with job.wrap(torch.optim.SGD(net.parameters()), net, rank) as optimizer:
+            average = Average(net)
+            average.values = torch.full((270_000 + rank * size,), float(rank))
+            optimizer.track(average=average)
+            for step in optimizer.model.steps(2):
+                step_once(net, optimizer, step, rank)
+
+    def fail(rank):
+        with pytest.raises(errors.FailedPrecondition, match=rf"tracked\['average'\]\['values'\] {message}"):
+            train(rank)
+
+    job.run(fail)
+
+
+def test_large_state_needs_fixed_ranks(servers):
+    net = Net()
+    with Job(servers).wrap(torch.optim.SGD(net.parameters()), net, mode=paramserver.asp()) as optimizer:
+        with pytest.raises(errors.InvalidArgument, match=r"the state of average takes 1080000 bytes.*asynchronous"):
+            optimizer.track(average=Average(net))
+
+
+def test_servers_of_652e0370_are_named(tmp_path):
+    with tarfile.open(ROOT / "tests/compat/release-652e0370.tar.xz") as stored:
+        stored.extractall(tmp_path / "release", filter="data")
+    older = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    with Cluster(1, options=older) as cluster, paramserver.connect(cluster.endpoints, timeout=60) as client:
+        for place in PLACES:
+            with pytest.raises(errors.FailedPrecondition, match=r"needs servers of this release.*upgrade all servers"):
+                Run(cluster.endpoints, ranks=1, **PLACES[place]).train(2)
+        assert [one.name for one in client.models() if "Replace" in one.optimizer] == []
+
+
+def test_a_stored_checkpoint_resumes(servers):
+    with paramserver.connect(servers, timeout=60) as client:
+        client.load(ROOT / "tests/compat/checkpoint-2-shared.npz", name=(job := Job(servers)).name)
+    net = torch.nn.Linear(2, 1)
+    with job.wrap(lion := Lion(net.parameters(), 0.5), net, block_bytes=None) as optimizer:
+        assert (optimizer.model.step, net.weight.tolist()) == (1, [[-0.5, -0.5]])
+        assert lion.state[net.weight]["exp_avg"].tolist() == [pytest.approx([0.01, 0.02])]
+
+
+KILLING = """
+import os, runpy, signal, sys
+from paramserver.torch import DistributedOptimizer
+
+def step(self, original=DistributedOptimizer.step):
+    original(self)
+    point = f"{self.model.name}-{self.model.rank}-{self.model.step}"
+    if point in ("killed-1-2", "killed-0-4", "killed-1-4") and not os.path.exists(point):
+        open(point, "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+DistributedOptimizer.step = step
+for name in ("calm", "killed"):
+    sys.argv[1:] = ["--steps", "6", "--name", name]
+    runpy.run_path(os.environ["EXAMPLE"], run_name="__main__")
+"""
+
+
+@pytest.mark.timeout(400)
+def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
+    (tmp_path / "killing.py").write_text(KILLING)
+    words = ("--servers", servers, "-n", 2, "--", sys.executable, "killing.py")
+    with Launcher(tmp_path, *words, EXAMPLE=str(Path(ROOT, "examples/nanogpt_muon.py"))) as launcher:
+        assert launcher.wait() == 0
+        digests = re.findall(r"digest (\w+)", launcher.output)
+        assert (len(list(tmp_path.glob("killed-*"))), len(digests), len(set(digests))) == (3, 7, 1)

@@ -1,0 +1,157 @@
+"""Saves and loads a model together with its shared state, which a companion model holds (ADR 52).
+
+The checkpoint holds the state as one record, so it stays one file with one step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import replace
+
+import numpy as np
+
+from paramserver.wire.companions import store_of
+from paramserver.wire.layout import FLOAT, Layout
+from paramserver.wire.optimizers import Replace
+from paramserver.wire.records import Record
+from paramserver.wire.spec import Mode
+from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
+from paramserver.worker.checkpoint.save import PinnedTooFar, Saver
+from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
+from paramserver.worker.cluster.companions import store_spec, stores_in
+from paramserver.worker.concurrency.callbacks import Progress
+from paramserver.worker.concurrency.tasks import beside
+from paramserver.worker.errors import FailedPrecondition, Gone, NotFound
+
+KEY = "shared"
+ATTEMPTS_MAX = 12
+"""Each attempt pins a step that is about twice as far ahead."""
+_RETRY_S = 0.05
+
+
+class _Passed(Exception):
+    """Training has passed the step before both models were pinned or read."""
+
+
+async def has_shared_state(catalogue: Catalogue, model: Description) -> bool:
+    if model.spec.mode is not Mode.FIXED or not model.open:
+        return False
+    return isinstance(model.spec.optimizer, Replace) or bool(stores_in(await catalogue.models(), model))
+
+
+async def read_with_shared_state(
+    catalogue: Catalogue, saver: Callable[[], Saver], model: Description, step: int | None, progress: Progress
+) -> Checkpoint:
+    """As `Saver.run_model`. `saver` returns a new one."""
+    wanted, lead = step, 0
+    for _ in range(ATTEMPTS_MAX):
+        try:
+            pin = await catalogue.pin(model, wanted)
+        except FailedPrecondition as error:
+            if wanted is None or step is not None or "is being saved" in error.cause:
+                raise
+            wanted = None
+            continue
+        try:
+            return await _read(catalogue, saver, model, pin, progress, exact=pin.step == step)
+        except PinnedTooFar:
+            wanted, lead = None, 0
+        except (_Passed, Gone, NotFound):
+            await catalogue.check_exists(model)
+            wanted, lead, step = pin.step + 2 + lead, 2 * lead + 2, None
+    raise FailedPrecondition(
+        f"model {model.spec.name!r} and its shared state could not be read at one step", "save it again"
+    )
+
+
+async def _read(
+    catalogue: Catalogue,
+    saver: Callable[[], Saver],
+    model: Description,
+    pin: PinGrant,
+    progress: Progress,
+    *,
+    exact: bool,
+) -> Checkpoint:
+    async def rates() -> tuple[tuple[int, float], ...]:
+        return (await catalogue.describe_again(model)).rates
+
+    try:
+        held = await _pin_store(catalogue, model, pin.step)
+    except BaseException:
+        async with saver().released(model, pin):
+            raise
+    async with contextlib.nullcontext() if held is None else saver().released(*held):
+        renewing = [] if held is None else [saver().keep(*held)]
+        checkpoint = await beside(saver().read(model, pin, progress, rates, exact=exact), *renewing)
+        while True:
+            arrives = held is not None and checkpoint.step == pin.step
+            if held is not None and arrives and await saver().lowest_version(held[0]) >= held[1].step:
+                found = await saver().read(*held, lambda _done, _total: None, rates, exact=True)
+                state: tuple[int, bytes] | None = pin.step, found.weights.tobytes()
+                break
+            try:
+                checkpoint, state = await _at_common_step(catalogue, saver(), model, checkpoint)
+                break
+            except (_Passed, Gone):
+                if not arrives:
+                    raise
+                await asyncio.sleep(_RETRY_S)
+    if isinstance(model.spec.optimizer, Replace):
+        checkpoint = replace(checkpoint, unfinished=None)  # the ranks upload that version again
+    return checkpoint if state is None else replace(checkpoint, records=(*checkpoint.records, Record(KEY, 0, *state)))
+
+
+async def _pin_store(catalogue: Catalogue, model: Description, step: int) -> tuple[Description, PinGrant] | None:
+    """The store that holds the state of the step, and its pin of that state."""
+    store = next((one for one in stores_in(await catalogue.models(), model) if one.version(step) >= 1), None)
+    if store is None:
+        return None
+    described = await catalogue.describe(store.name)
+    try:
+        pin = await catalogue.pin(described, store.version(step))
+    except FailedPrecondition:
+        raise _Passed from None
+    if pin.step != store.version(step):
+        await catalogue.release_pin(described, pin.pin)
+        raise _Passed
+    return described, pin
+
+
+async def _at_common_step(
+    catalogue: Catalogue, saver: Saver, model: Description, checkpoint: Checkpoint
+) -> tuple[Checkpoint, tuple[int, bytes] | None]:
+    """The store is new, or training has stopped between the two models. Returns what a restart would resume from."""
+    on_workers = isinstance(model.spec.optimizer, Replace)
+
+    async def newest() -> tuple[int, Description | None, int]:
+        """The step of the newest complete state up to the checkpoint's, its store, and its version."""
+        for store in stores_in(await catalogue.models(), model):
+            described = await catalogue.describe(store.name)
+            if (version := min(store.version(checkpoint.step), await saver.lowest_version(described))) >= 1:
+                return store.step(version), described, version
+        return 0, None, 0
+
+    step, store, version = await newest()
+    state = None if store is None else (step, (await saver.read_unpinned(store, version)).tobytes())
+    if step == checkpoint.step - 1:
+        # With the servers' optimizer, the ranks repeat that step and find it applied.
+        changed = replace(checkpoint, records=await saver.records(model, step))
+        if on_workers:
+            changed = replace(changed, step=step, weights=await saver.read_unpinned(model, step))
+        if (await newest())[0] != step:  # training has resumed, so those records may be gone
+            raise _Passed
+        return changed, state
+    if step < checkpoint.step and on_workers:
+        raise _Passed
+    return checkpoint, state
+
+
+def store_in(record: Record, model: Description) -> Checkpoint:
+    """The checkpoint of the store that gives a loaded model its shared state."""
+    size = len(record.value)
+    spec = store_spec(size, model.spec.ranks).named(store_of(model.spec.name, model.model, record.step, size).name)
+    weights = np.frombuffer(record.value, FLOAT, size // FLOAT.itemsize)
+    return Checkpoint(spec=spec, step=1, weights=weights, scalars=initial_scalars(Layout(spec)))

@@ -1,0 +1,66 @@
+"""Finds and deletes the companions of a model (`paramserver/wire/companions.py`)."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+
+from paramserver.wire.companions import Companion, companion
+from paramserver.wire.optimizers import Replace
+from paramserver.wire.spec import (
+    SMALL_MODEL_BYTES,
+    Mode,
+    NonFinite,
+    Reduction,
+    composed,
+    optimizer_fields,
+    usual_block_bytes,
+)
+from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary
+from paramserver.worker.errors import NotFound
+from paramserver.worker.spec import Spec
+
+TENSOR = "bytes"
+"""The only tensor of a store."""
+
+
+def store_spec(size: int, ranks: int) -> Spec:
+    """The spec of a store for `size` bytes. A small one also has several blocks, so that the ranks can share them."""
+    return Spec(
+        {TENSOR: (size // 4,)},
+        Replace(),
+        ranks=ranks,
+        reduction=Reduction.SUM,
+        non_finite=NonFinite.ALLOW,
+        block_bytes=usual_block_bytes(max(size, SMALL_MODEL_BYTES) // 4, grouped=True),
+        param_groups=(),
+    )
+
+
+def owner_of(model: Description) -> int | None:
+    """The id of the model whose companion this is, if it is one."""
+    found = companion(model.spec.name) if isinstance(model.spec.optimizer, Replace) else None
+    return None if found is None else found.model
+
+
+def companions_in(models: Iterable[ModelSummary], name: str) -> list[Companion]:
+    """The companions of all models that have had this name."""
+    found = (companion(one.name) for one in models if optimizer_fields(one.optimizer)["kind"] == Replace.kind)
+    return [one for one in found if one is not None and composed(one.owner) == composed(name)]
+
+
+def stores_in(models: Iterable[ModelSummary], model: Description) -> list[Companion]:
+    """The model's stores of shared state, newest first."""
+    found = companions_in((one for one in models if one.open), model.spec.name)
+    stores = (one for one in found if one.model == model.model and one.first is not None)
+    return sorted(stores, key=lambda one: one.first or 0, reverse=True)
+
+
+async def delete_companions(catalogue: Catalogue, model: Description, *, keep_own: bool) -> None:
+    """Delete the companions of the earlier models of this name, and unless `keep_own` those of the model."""
+    if model.spec.mode is not Mode.FIXED:
+        return
+    for one in companions_in(await catalogue.models(), model.spec.name):
+        if one.model < model.model or (one.model == model.model and not keep_own):
+            with contextlib.suppress(NotFound):
+                await catalogue.delete(await catalogue.describe(one.name), force=True)
