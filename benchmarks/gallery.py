@@ -57,6 +57,8 @@ EXAMPLES = (
             "--steps 5 --batch-size 1", "train_loss"),
     Example("sft_lora", "SmolLM2 with [TRL and LoRA](guide/transformers.md#trl-and-other-subclasses), which need "
             "`pip install trl peft`.", 2, "transformers", "--steps 6 --batch-size 1", "train_loss"),
+    Example("nanogpt_muon", "A small GPT with [Muon and an EMA](guide/optimizers.md).", 2, "torch", "--steps 50",
+            "digest"),
     Example("embed_jax", "A [JAX](guide/jax.md) loop whose optimizer runs on the servers.", 2, "jax"),
     Example("embed_launch", "A NumPy loop for any number of ranks under the [launcher](guide/launch.md).", 4),
     Example("embed_numpy", "A [NumPy loop](guide/client.md) that manages its own session.", 2, "", f"{SERVERS} $RANK"),

@@ -20,7 +20,7 @@ from benchmarks.peers.environment import Unavailable, version
 from paramserver.lab.errors import LabError
 from paramserver.lab.hosts import unavailable
 
-PARTS = {**training.PARTS, **steps.PARTS, "disturbances": disturbances.measure}
+PARTS = {**training.PARTS, **training.MUON_PARTS, **steps.PARTS, "disturbances": disturbances.measure}
 
 
 def main(arguments: list[str]) -> int:

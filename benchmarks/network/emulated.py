@@ -19,7 +19,7 @@ class _Compute(torch.autograd.Function):
         context.seconds = seconds
         context.save_for_backward(weight)
         time.sleep(seconds)
-        return value + weight[0]
+        return value + weight.view(-1)[0]
 
     @staticmethod
     def backward(context: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, None]:
@@ -29,16 +29,17 @@ class _Compute(torch.autograd.Function):
 
 
 class _Layer(torch.nn.Module):
-    def __init__(self, elements: int, seconds: float) -> None:
+    def __init__(self, elements: int, seconds: float, shape: tuple[int, ...]) -> None:
         super().__init__()
-        self.weight = torch.nn.Parameter(torch.linspace(-1, 1, elements))
+        self.weight = torch.nn.Parameter(torch.linspace(-1, 1, elements).view(shape))
         self._seconds = seconds
 
     def forward(self, value: torch.Tensor) -> Any:
         return _Compute.apply(value, self.weight, self._seconds)
 
 
-def emulated_net(model_bytes: int, compute_s: float) -> torch.nn.Module:
+def emulated_net(model_bytes: int, compute_s: float, shape: tuple[int, ...] = (-1,)) -> torch.nn.Module:
     """Equal float32 layers that take a tensor of one element. The forward pass takes a third of `compute_s`, and the
     backward pass the rest. A layer's gradient is its weight plus the gradient of the output."""
-    return torch.nn.Sequential(*(_Layer(model_bytes // 4 // LAYERS, compute_s / 3 / LAYERS) for _ in range(LAYERS)))
+    elements, seconds = model_bytes // 4 // LAYERS, compute_s / 3 / LAYERS
+    return torch.nn.Sequential(*(_Layer(elements, seconds, shape) for _ in range(LAYERS)))

@@ -67,6 +67,16 @@ def whole_steps(result: Result) -> str:
     return sourced(grid(head, lines), result)
 
 
+def muon_steps(result: Result) -> str:
+    head = ("Workers, servers", "Mbit/s", "Compute", "DDP", "paramserver", "Speed")
+    lines = []
+    for part in filter(result["parts"].__contains__, training.MUON_PARTS):
+        ddp, ours = result["parts"][part]
+        times = _spread(ddp), _spread(ours), f"{speed_against_ddp(result, part, training.MUON):.2f}"
+        lines.append((f"{ddp['workers']}, {ddp['servers']}", ddp["mbit"], ddp["compute"], *times))
+    return sourced(grid(head, lines), result) if lines else "Not measured yet."
+
+
 def variants(result: Result) -> str:
     head = ("Workers, servers", "Variant", "Steps", "Step time", "Relative speed", "Leader changes")
     rows = [
@@ -119,6 +129,7 @@ def large(_: Result) -> str:
 
 BLOCKS: dict[str, Callable[[Result], str]] = {
     "training": whole_steps,
+    "muon": muon_steps,
     "steps": steps,
     "variants": variants,
     "disturbances": disturbances,

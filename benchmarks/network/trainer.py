@@ -1,4 +1,4 @@
-"""One worker of the whole-step benchmark: AdamW with clipping on an emulated accelerator, with DDP or paramserver."""
+"""One worker of the whole-step benchmark: AdamW or Muon with clipping, with DDP or paramserver."""
 
 from __future__ import annotations
 
@@ -11,36 +11,43 @@ import torch
 from benchmarks.network.emulated import emulated_net
 
 MAX_NORM = 1.0
+MUON_ROWS = 4
+"""Muon's arithmetic grows with the shorter side of a matrix. Few rows keep it from using up the shared CPU."""
 
 
 def commands(
-    rank: int, ranks: int, model_bytes: int, compute_s: float, store: str, servers: list[str]
+    rank: int, ranks: int, model_bytes: int, compute_s: float, store: str, servers: list[str], muon: bool = False
 ) -> dict[str, Callable[..., Any]]:
     """The commands of `node.py`. `ddp` and `ours` each begin a run from the same weights."""
     torch.set_num_threads(1)
     run: dict[str, Any] = {}
 
+    def made(**adamw: Any) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+        net = emulated_net(model_bytes, compute_s, (MUON_ROWS, -1) if muon else (-1,))
+        return net, torch.optim.Muon(net.parameters()) if muon else torch.optim.AdamW(net.parameters(), 1e-3, **adamw)
+
     def ddp(bucket_mb: float) -> None:
         if not torch.distributed.is_initialized():
             torch.distributed.init_process_group("gloo", f"file://{store}", rank=rank, world_size=ranks)
-        net = emulated_net(model_bytes, compute_s)
+        net, optimizer = made(fused=True)
         wrapped = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
         run.setdefault("kept", []).append(wrapped)  # Freeing a DDP module can deadlock with gloo's threads.
-        run.update(net=wrapped, optimizer=torch.optim.AdamW(net.parameters(), lr=1e-3, fused=True), clips=True)
+        run.update(net=wrapped, optimizer=optimizer, clips=True)
 
     def ours(name: str, local_update: bool) -> None:
         from paramserver.torch import DistributedOptimizer
 
-        net = emulated_net(model_bytes, compute_s)
-        adamw = torch.optim.AdamW(net.parameters(), lr=1e-3)
+        net, own = made()
         where: dict[str, Any] = {"name": name, "servers": servers, "rank": rank, "ranks": ranks}
-        optimizer = DistributedOptimizer(adamw, net, max_grad_norm=MAX_NORM, local_update=local_update, **where)
+        optimizer = DistributedOptimizer(own, net, max_grad_norm=MAX_NORM, local_update=local_update, **where)
         run.update(net=net, optimizer=optimizer, clips=False)
 
     def train(steps: int) -> list[float]:
         """The time at which each step ended. All hosts share one clock."""
         net, optimizer, ends = run["net"], run["optimizer"], []
         for _ in range(steps):
+            if not run["clips"]:
+                optimizer.begin_step()  # as `model.steps` does
             optimizer.zero_grad()
             (net(torch.zeros(1)) * (1 + rank)).sum().backward()
             if run["clips"]:
@@ -53,6 +60,8 @@ def commands(
         """End the run, and return a sample of its weights."""
         if not run["clips"]:
             run["optimizer"].close()
-        return [value for one in run["net"].parameters() for value in one.detach()[:: one.numel() // 8].tolist()]
+        return [
+            value for one in run["net"].parameters() for value in one.detach().view(-1)[:: one.numel() // 8].tolist()
+        ]
 
     return {"ddp": ddp, "ours": ours, "train": train, "finish": finish}

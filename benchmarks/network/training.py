@@ -17,6 +17,7 @@ from benchmarks.peers.environment import interpreter
 from paramserver.lab.hosts import INTERFACE, Hosts
 
 DDP, LOCAL, REMOTE = "ddp", "local update", "server update"
+MUON = "Muon"
 WARM_UP, STEPS, TRIAL_STEPS = 2, 5, 1
 BUCKETS_MB = (1, 2.5, 6)
 """The model stands for one that is ten times as large, so 2.5 corresponds to DDP's default."""
@@ -28,14 +29,14 @@ EIGHT = Setting(workers=8, servers=8, model_mb=24, mbit=80, colocated=True)
 class Trainers(Ours):
     """The servers, and one PyTorch process per worker, which runs both systems in turn."""
 
-    def __init__(self, hosts: Hosts, setting: Setting, compute: float) -> None:
+    def __init__(self, hosts: Hosts, setting: Setting, compute: float, *, muon: bool = False) -> None:
         super().__init__(hosts, setting)
-        self._compute_s = compute * setting.transfer_s
+        self._compute_s, self._muon = compute * setting.transfer_s, muon
 
     def _open_first(self) -> None:
         setting = self._setting
         common = {"ranks": setting.workers, "model_bytes": setting.model_bytes, "compute_s": self._compute_s}
-        common |= {"store": str(self.directory / "store"), "servers": self.addresses}
+        common |= {"store": str(self.directory / "store"), "servers": self.addresses, "muon": self._muon}
         environment, python = {"GLOO_SOCKET_IFNAME": INTERFACE}, interpreter("torch")
         self.nodes = [self.spawn(r, "trainer", environment, python, rank=r, **common) for r in range(setting.workers)]
         self.responses(self.nodes)
@@ -57,9 +58,10 @@ class Trainers(Ours):
 
 
 def measure(setting: Setting, compute: float, *names: str) -> list[Row]:
-    """A row for DDP and each named system. `compute`: the forward and backward pass, in model transfers."""
+    """A row for DDP and each named system. `compute`: the forward and backward pass, in model transfers. With
+    MUON, both systems run that optimizer."""
     count = max(setting.workers, setting.server_hosts.stop)
-    with Hosts(count, mbit=setting.mbit) as hosts, Trainers(hosts, setting, compute) as trainers:
+    with Hosts(count, mbit=setting.mbit) as hosts, Trainers(hosts, setting, compute, muon=MUON in names) as trainers:
         common = {**asdict(setting), "compute": compute}
         trainers.call("ddp", bucket_mb := trainers.best_bucket_mb())
         rows = [{"training": DDP, **common, "bucket_mb": bucket_mb, "transfers": trainers.timed(STEPS)}]
@@ -82,3 +84,4 @@ PARTS: Mapping[str, Callable[[], list[Row]]] = {
     "training-colocated": lambda: measure(COLOCATED, 1.5, LOCAL, REMOTE),
     "training-eight": lambda: measure(EIGHT, 1.5, REMOTE),
 }
+MUON_PARTS: Mapping[str, Callable[[], list[Row]]] = {"training-muon": lambda: measure(SEPARATE, 1.5, MUON)}

@@ -13,6 +13,7 @@ from pathlib import Path
 os.environ["OMP_NUM_THREADS"] = "1"  # before NumPy and PyTorch are imported
 
 from benchmarks.common import machine, results
+from benchmarks.recipe import any_optimizer
 from benchmarks.recipe.goodput import goodput, on_hosts
 from benchmarks.recipe.host_loss import host_loss
 from benchmarks.recipe.losses import agreement, recovery
@@ -21,6 +22,8 @@ from benchmarks.recipe.step_time import clipping, rate
 ROWS = {
     "agreement": agreement,
     "recovery": recovery,
+    "optimizers": any_optimizer.agreement,
+    "optimizer_recovery": any_optimizer.recovery,
     "host_loss": host_loss,
     "rate": rate,
     "clipping": clipping,

@@ -14,7 +14,7 @@ from paramserver.lab.final import find_model
 TOLERANCE = 1e-4
 
 
-def _train(settings: Settings) -> tuple[list[list[dict[str, Any]]], list[str]]:
+def calm_run(settings: Settings) -> tuple[list[list[dict[str, Any]]], list[str]]:
     """Each rank's records and the digests of the final weights, for a run without faults."""
     with started(settings) as job:
         job.finish()
@@ -24,16 +24,16 @@ def _train(settings: Settings) -> tuple[list[list[dict[str, Any]]], list[str]]:
         return records, job.digests()
 
 
-def _means(records: list[list[dict[str, Any]]]) -> list[float]:
+def mean_losses(records: list[list[dict[str, Any]]]) -> list[float]:
     return [statistics.fmean(record["loss"] for record in step) for step in zip(*records, strict=True)]
 
 
 def agreement(quick: bool) -> dict[str, Any]:
     settings = Settings("paramserver", 8 if quick else 200)
-    ours, ddp, single = (_train(replace(settings, system=system))[0] for system in ("paramserver", "ddp", "single"))
+    ours, ddp, single = (calm_run(replace(settings, system=system))[0] for system in ("paramserver", "ddp", "single"))
     per_rank = [abs(a["loss"] - b["loss"]) for pair in zip(ours, ddp, strict=True) for a, b in zip(*pair, strict=True)]
     our_mean, single_mean = (
-        [abs(a - b) for a, b in zip(_means(records), _means(ddp), strict=True)] for records in (ours, single)
+        [abs(a - b) for a, b in zip(mean_losses(records), mean_losses(ddp), strict=True)] for records in (ours, single)
     )
     return {
         "requirement": "every loss within 1e-4 of DDP's, or no further from DDP than one process is",
@@ -45,13 +45,13 @@ def agreement(quick: bool) -> dict[str, Any]:
             "difference from DDP in the mean loss, paramserver": summary(our_mean),
             "difference from DDP in the mean loss, one process": summary(single_mean),
         },
-        "first_loss": rounded(_means(ours)[0]),
-        "last_loss": rounded(_means(ours)[-1]),
+        "first_loss": rounded(mean_losses(ours)[0]),
+        "last_loss": rounded(mean_losses(ours)[-1]),
         "clipped_steps": sum(record["norm"] > MAX_GRAD_NORM for record in ours[0]),
     }
 
 
-def _inject_faults(job: Job, steps: int) -> dict[str, int]:
+def inject_faults(job: Job, steps: int) -> dict[str, int]:
     """Kill a data group's leader and then each worker. Returns the last step that was logged before each kill."""
     cluster, killed = job.cluster, {}
     assert cluster is not None
@@ -71,9 +71,9 @@ def _inject_faults(job: Job, steps: int) -> dict[str, int]:
 
 def recovery(quick: bool) -> dict[str, Any]:
     settings = Settings("paramserver", 20 if quick else 200, dropout=0.1, shuffle=True)
-    expected, digests = _train(settings)
+    expected, digests = calm_run(settings)
     with started(settings) as job:
-        killed = _inject_faults(job, settings.steps)
+        killed = inject_faults(job, settings.steps)
         job.finish()
         found, same_weights = [job.records(rank) for rank in job.ranks], job.digests() == digests
     differences = [abs(one["loss"] - expected[rank][one["step"]]["loss"]) for rank in job.ranks for one in found[rank]]

@@ -10,6 +10,8 @@ from benchmarks.recipe import failures
 TITLES = {
     "agreement": "Losses compared with DDP",
     "recovery": "Killed workers and a killed leader",
+    "optimizers": "Optimizers on the workers compared with DDP",
+    "optimizer_recovery": "Optimizers on the workers and an EMA through kills",
     "host_loss": "A lost host",
     "rate": "A new learning rate every step",
     "clipping": "Clipping by the global norm",
@@ -51,6 +53,10 @@ def training_lines(result: dict[str, Any]) -> str:
 def _finding(name: str, row: dict[str, Any]) -> str:
     if name == "agreement":
         return f"The loss went from {row['first_loss']} to {row['last_loss']}; {row['clipped_steps']} steps clipped."
+    if name == "optimizers":
+        return f"For {row['identical']} of {len(row['measurements'])} optimizers, the final weights have DDP's bits."
+    if name == "optimizer_recovery":
+        return f"The final weights and their average {'are bit-identical' if row['weights_identical'] else 'differ'}."
     if name in ("recovery", "host_loss"):
         return f"The final weights {'are bit-identical' if row['weights_identical'] else 'differ'}."
     if name in ("goodput", "hosts"):

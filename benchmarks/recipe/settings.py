@@ -23,7 +23,8 @@ DDP = "torchrun, DDP on gloo with no_sync() during accumulation, clip_grad_norm_
 @dataclass(frozen=True)
 class Settings:
     """One training run. With `shuffle`, every epoch has a new order. `interval` is the number of steps between DDP's
-    checkpoints, and 0 disables them. `network` is the small GPT-2, the emulated model, or a pretrained model."""
+    checkpoints, and 0 disables them. `network` is the small GPT-2, the emulated model, or a pretrained model.
+    `optimizer` is AdamW or one of `optimizers.ON_WORKERS`. `average` adds an EMA of the weights."""
 
     system: Literal["paramserver", "ddp", "single"]
     steps: int
@@ -32,6 +33,8 @@ class Settings:
     interval: int = 0
     workers: int = WORKERS
     network: Literal["gpt", "emulated", "pretrained"] = "gpt"
+    optimizer: str = "AdamW"
+    average: bool = False
 
     def workload(self) -> str:
         if self.network == "emulated":
@@ -46,6 +49,7 @@ class Settings:
             f"{model}; pydoc_data as {'tokens' if self.network == 'pretrained' else 'bytes'} in "
             f"{'a shuffled' if self.shuffle else 'an unshuffled'} StatefulDataLoader; "
             f"{self.workers} workers, each with {ACCUMULATION} batches of {BATCH} x {CONTEXT} tokens per step; "
-            f"AdamW with betas {BETAS} and weight decay {WEIGHT_DECAY} on matrices only, OneCycleLR up to {RATE:g}, "
+            f"{f'AdamW with betas {BETAS} and' if self.optimizer == 'AdamW' else 'each optimizer with'} "
+            f"weight decay {WEIGHT_DECAY} on matrices only, OneCycleLR up to {RATE:g}, "
             f"clipping at {MAX_GRAD_NORM:g}"
         )

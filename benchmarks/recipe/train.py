@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from benchmarks.common.gloo import exit_without_teardown
 from benchmarks.recipe import checkpoints, workload
@@ -38,20 +39,32 @@ def accumulate(
     return total
 
 
-def on_paramserver(net: torch.nn.Module, settings: Settings, rank: int) -> Steps:
+def with_schedules(net: torch.nn.Module, settings: Settings) -> list[Any]:
+    """The optimizers and then their schedulers."""
+    optimizers = workload.optimizers(net, settings)
+    return [*optimizers, *(workload.schedule(one, settings) for one in optimizers)]
+
+
+def on_paramserver(net: torch.nn.Module, settings: Settings, rank: int, results: list[torch.nn.Module]) -> Steps:
+    """Appends the average of the weights to `results`, if there is one."""
     from paramserver.torch import DistributedOptimizer  # here, so that DDP's restarts do not pay for the import
 
     loader = workload.loader(rank, settings)
-    adamw, store = workload.adamw(net), settings.network != "pretrained"
-    with DistributedOptimizer(adamw, net, name=MODEL, max_grad_norm=MAX_GRAD_NORM, store_frozen=store) as optimizer:
-        scheduler = workload.schedule(optimizer, settings.steps)
-        optimizer.track(scheduler=scheduler, loader=loader)
+    own, store = workload.optimizers(net, settings), settings.network != "pretrained"
+    given = own if len(own) > 1 else own[0]
+    with DistributedOptimizer(given, net, name=MODEL, max_grad_norm=MAX_GRAD_NORM, store_frozen=store) as optimizer:
+        scheduler = workload.schedule(optimizer, settings)
+        average = AveragedModel(net, multi_avg_fn=get_ema_multi_avg_fn(0.99)) if settings.average else None
+        results += [] if average is None else [average]
+        optimizer.track(scheduler=scheduler, loader=loader, average=average)
         batches = workload.batches(loader, optimizer.model.step)
         for step in optimizer.model.steps(settings.steps):
             optimizer.zero_grad()
             loss = accumulate(net, [next(batches) for _ in range(ACCUMULATION)], settings, optimizer.no_sync)
             optimizer.step()
             scheduler.step()
+            if average is not None:
+                average.update_parameters(net)
             yield step, loss, optimizer.grad_norm, 0.0
 
 
@@ -59,20 +72,19 @@ def on_ddp(net: torch.nn.Module, settings: Settings, rank: int, directory: Path)
     # A new store per restart keeps gloo from connecting to the addresses of dead workers.
     store = directory / f"store-{os.environ['TORCHELASTIC_RESTART_COUNT']}"
     dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=settings.workers)
-    loader, optimizer = workload.loader(rank, settings), workload.adamw(net)
-    scheduler = workload.schedule(optimizer, settings.steps)
-    shared = {"net": net, "optimizer": optimizer, "scheduler": scheduler}
+    loader, stepped = workload.loader(rank, settings), with_schedules(net, settings)
+    shared = {"net": net, **{str(index): one for index, one in enumerate(stepped)}}
     first = checkpoints.load(directory, shared, loader)
     # The emulated model is small, so DDP needs small buckets to overlap communication as it does with a large one.
     bucket_mb = EMULATED_MB / 12 if settings.network == "emulated" else None
     ddp = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
     batches = workload.batches(loader, first)
     for step in range(first, settings.steps):
-        optimizer.zero_grad()
+        net.zero_grad()
         loss = accumulate(ddp, [next(batches) for _ in range(ACCUMULATION)], settings, ddp.no_sync)
         norm = torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_GRAD_NORM)
-        optimizer.step()
-        scheduler.step()
+        for one in stepped:
+            one.step()
         start, saves = time.monotonic(), settings.interval and (step + 1) % settings.interval == 0
         if saves:
             checkpoints.save(directory, step + 1, shared, loader)
@@ -81,14 +93,13 @@ def on_ddp(net: torch.nn.Module, settings: Settings, rank: int, directory: Path)
 
 def in_one_process(net: torch.nn.Module, settings: Settings) -> Steps:
     sources = [workload.batches(workload.loader(rank, settings), 0) for rank in range(settings.workers)]
-    optimizer = workload.adamw(net)
-    scheduler = workload.schedule(optimizer, settings.steps)
+    stepped = with_schedules(net, settings)
     for step in range(settings.steps):
-        optimizer.zero_grad()
+        net.zero_grad()
         loss = accumulate(net, [next(source) for source in sources for _ in range(ACCUMULATION)], settings)
         norm = torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_GRAD_NORM)
-        optimizer.step()
-        scheduler.step()
+        for one in stepped:
+            one.step()
         yield step, loss, norm.item(), 0.0
 
 
@@ -96,8 +107,9 @@ def main(directory: Path, settings: Settings) -> None:
     rank, parent = int(os.environ.get("RANK", "0")), os.getppid()
     net = workload.network(settings)
     torch.manual_seed(1 + rank)
+    results = [net]
     if settings.system == "paramserver":
-        steps = on_paramserver(net, settings, rank)
+        steps = on_paramserver(net, settings, rank, results)
     elif settings.system == "ddp":
         steps = on_ddp(net, settings, rank, directory)
     else:
@@ -108,7 +120,7 @@ def main(directory: Path, settings: Settings) -> None:
             log.write(json.dumps(record | {"save_s": save_s}) + "\n")
             if os.getppid() != parent:
                 sys.exit("the launcher has exited")
-    weights = b"".join(parameter.detach().numpy().tobytes() for parameter in net.parameters())
+    weights = b"".join(parameter.detach().numpy().tobytes() for one in results for parameter in one.parameters())
     (directory / f"rank{rank}.sha256").write_text(hashlib.sha256(weights).hexdigest())
     if settings.system == "ddp":
         exit_without_teardown()

@@ -10,6 +10,7 @@ from torch.utils.data import DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from benchmarks.recipe import settings as s
+from benchmarks.recipe.optimizers import ON_WORKERS
 
 SEQUENCES = 1024
 """With two workers an epoch has 64 steps, so that a run of 200 steps crosses several epochs."""
@@ -39,15 +40,18 @@ def loss(net: torch.nn.Module, batch: torch.Tensor, settings: s.Settings) -> tor
     return net(torch.zeros(1)).sum() if settings.network == "emulated" else net(batch, labels=batch).loss
 
 
-def adamw(net: torch.nn.Module) -> torch.optim.AdamW:
+def optimizers(net: torch.nn.Module, settings: s.Settings) -> list[torch.optim.Optimizer]:
     trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
     decay, no_decay = ([one for one in trained if (one.dim() >= 2) == matrices] for matrices in (True, False))
     groups = [{"params": decay, "weight_decay": s.WEIGHT_DECAY}, {"params": no_decay, "weight_decay": 0.0}]
-    return torch.optim.AdamW([group for group in groups if group["params"]], lr=s.RATE, betas=s.BETAS)
+    if settings.optimizer != "AdamW":
+        return ON_WORKERS[settings.optimizer](groups, s.RATE)
+    return [torch.optim.AdamW([group for group in groups if group["params"]], lr=s.RATE, betas=s.BETAS)]
 
 
-def schedule(optimizer: torch.optim.Optimizer, steps: int) -> torch.optim.lr_scheduler.OneCycleLR:
-    return torch.optim.lr_scheduler.OneCycleLR(optimizer, s.RATE, total_steps=steps)
+def schedule(optimizer: torch.optim.Optimizer, settings: s.Settings) -> torch.optim.lr_scheduler.OneCycleLR:
+    momentum = settings.optimizer == "AdamW"  # some of the others have none
+    return torch.optim.lr_scheduler.OneCycleLR(optimizer, s.RATE, total_steps=settings.steps, cycle_momentum=momentum)
 
 
 def loader(rank: int, settings: s.Settings) -> StatefulDataLoader:
