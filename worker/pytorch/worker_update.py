@@ -1,4 +1,4 @@
-"""A rank that runs the script's own optimizer (ADR 52).
+"""A rank that runs the script's own optimizer (ADR 52, S21 shared-state).
 
 The servers hold the mean gradients (`all_reduce.py`), and the weights and optimizer state with which the step began
 (`shared_state.py`). The ranks upload those while they compute the step, and commit its mean only afterwards. A restart
