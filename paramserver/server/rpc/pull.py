@@ -127,7 +127,7 @@ class Puller:
 
     def _replica(self, group: GroupId) -> ShardLeader:
         replica = self._leaders.get(group)
-        if replica is None:
+        if replica is None or group not in self._groups.hosted:  # It may be in the middle of its creation or deletion.
             if group not in self._groups.layout or group == 0:
                 raise Refusal(Reason.NOT_FOUND, f"data group {group} does not exist", field="group")
             raise self._groups.elsewhere(group)
@@ -161,6 +161,7 @@ class Puller:
 
     async def _all_blocks(self, replica: ShardLeader, wanted: Wanted, deadline: float) -> range:
         """Every block of the model in this group, once this replica knows the model."""
+        self._replica(wanted.group)  # It may have been deleted during a confirmation.
         machine = self._groups.hosted[wanted.group].machine
         while True:
             shard = machine.shards.get(wanted.model) if isinstance(machine, ShardMachine) else None

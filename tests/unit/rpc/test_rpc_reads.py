@@ -318,6 +318,14 @@ def test_a_confirmation_speaks_of_one_state_only(change: Callable[[World], None]
     run(story)
 
 
+def test_a_replica_that_is_being_deleted_redirects_a_pull() -> None:
+    async def story(world: World) -> None:
+        del world.groups.hosted[GROUP]
+        assert (await world.refusal()).reason is Reason.NOT_LEADER
+
+    run(story)
+
+
 def test_a_replica_that_is_rebuilt_serves_no_pull_at_all() -> None:
     async def story(world: World) -> None:
         world.handle.current.distrusted = "its digest is odd"
