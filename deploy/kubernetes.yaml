@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: cea9eb6aa4eed90e251ee1daeef0f9fedf4d5c1ed9f3f7891d0f90e566f7e2fc
+# chart: 78d33322e2f4d133c310c53ab116568aacb4d5f0cb0f938ace1d6425b1137c11
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
@@ -110,6 +110,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: PARAMSERVER_MEMBERS, value: "1=paramserver-1.paramserver:7101,2=paramserver-2.paramserver:7101,3=paramserver-3.paramserver:7101"}
             - {name: PARAMSERVER_SERVERS, value: "paramserver-1.paramserver:7101,paramserver-2.paramserver:7101,paramserver-3.paramserver:7101"}
+            - {name: PARAMSERVER_GROW_TO, value: "12"}
             - {name: PARAMSERVER_DATA_DIR, value: /data/node}
             - {name: PARAMSERVER_LISTEN, value: "0.0.0.0:7101"}
             - {name: PARAMSERVER_PEER_LISTEN, value: "0.0.0.0:7102"}

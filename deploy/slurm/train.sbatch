@@ -3,6 +3,7 @@
 #   sbatch deploy/slurm/train.sbatch python train.py
 # A worker that fails is restarted and reclaims its rank. The servers store their data in DATA, which must be on a file
 # system that all machines share. Submit the job again to resume the run, even on other machines.
+# A new cluster gets enough data groups for 12 servers; set PARAMSERVER_GROW_TO for another number.
 # For Paxos instead of Raft, set PARAMSERVER_PROTOCOL=paxos at every submission.
 #SBATCH --job-name=paramserver
 #SBATCH --nodes=3

@@ -80,6 +80,8 @@ COMMON = _section(
              "or `node replace` admits it"),
     Flag("--groups", "number of data groups that models are sharded over; the same on every node, and permanent "
          "[one per member]", flags.integer(1, GROUPS_MAX), metavar="N"),
+    Flag("--grow-to", "without --groups: give a new cluster enough groups to grow to this many servers; an existing "
+         "cluster keeps its groups", flags.integer(1, GROUPS_MAX), metavar="N"),
     Flag("--protocol", "consensus protocol, raft or paxos; the same on every node, and permanent",
          flags.choice(*PROTOCOLS), metavar="NAME"),
     Flag("--token", "a name that distinguishes clusters with the same --members; not an access token",
@@ -87,7 +89,8 @@ COMMON = _section(
     Flag("--durability", "acknowledge an update once a majority has synced it to disk (fsync), or has only written it "
          "(replicated, which can lose updates if a majority of machines fails at once); the same on every node",
          flags.text_value, metavar="MODE"),
-    Flag("--zone", "this server's location, such as a rack; workers in the same zone can prefer it for pulls",
+    Flag("--zone", "this server's location, such as a rack; paramserver rebalance puts a group's replicas into "
+         "different zones, and workers can prefer their own zone for pulls",
          flags.name_value, metavar="LABEL"),
     _address("--listen", "address to bind [this node's address in --members]"),
     _address("--peer-listen", "address to bind for traffic between nodes [a free port on the host of --listen]"),

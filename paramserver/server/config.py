@@ -60,6 +60,8 @@ class NodeConfig:
     groups: int = 0
     """Data groups, over which the blocks of models are spread; 0: as many as members. The same on every node, and for
     good: the cluster's id derives from it too."""
+    grow_to: int = 0
+    """Without `groups`: a new cluster gets enough groups for this many servers (`growth.py`)."""
     listen: str = ""
     """host:port to bind; this node's address in `members` when empty."""
     peer_listen: str = ""

@@ -26,6 +26,7 @@ from paramserver.server import file_limit, listening
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import CannotUse, Disk, filesystem_for
 from paramserver.server.fault_injection.control import Injection
+from paramserver.server.growth import Growth
 from paramserver.server.node import Node
 from paramserver.server.security import handshakes
 from paramserver.server.security.credentials import credentials
@@ -79,10 +80,12 @@ def run(config: NodeConfig) -> int:
     if kernels.problem:
         log.warning("using NumPy, which gives the same results more slowly: %s", kernels.problem)
     file_limit.begin(config.connections_max)
+    growth = Growth(config)
     try:
         with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(BatchingSelector())) as runner:
-            return runner.run(_serve(config))
+            return runner.run(_serve(growth.chosen()))
     except (CannotStart, CannotUse) as error:
+        growth.restart_if_cluster_exists(str(error))
         _say([str(error)])
         return EXIT_CONFIGURATION
     except (IdentityMismatch, UnknownFormat) as error:

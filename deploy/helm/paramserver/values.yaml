@@ -7,6 +7,9 @@ image:
 # The initial number of servers. It cannot change after the installation; add servers with `paramserver node add`.
 replicas: 3
 
+# A new cluster gets enough data groups to grow to this many servers. An existing cluster keeps its groups.
+growTo: 12
+
 # The consensus protocol, raft or paxos. It cannot change after the installation.
 protocol: raft
 

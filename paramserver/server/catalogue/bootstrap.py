@@ -21,6 +21,8 @@ NODES_MAX = 64
 CLUSTER_ID_BYTES = 16
 GROUPS_MAX = 256
 """Data groups of a cluster: each has heartbeats, timers and a share of every flush of its own."""
+GROWTH_SERVERS = 12
+"""The `--grow-to` of clusters from `launch --hosts` and from the Helm chart."""
 
 
 def cluster_id(members: Mapping[NodeId, str], token: str, groups: int = 0) -> bytes:
@@ -33,6 +35,11 @@ def cluster_id(members: Mapping[NodeId, str], token: str, groups: int = 0) -> by
     if groups not in (0, len(members)):
         digest.update(f"\0groups={groups}".encode())
     return digest.digest()[:CLUSTER_ID_BYTES]
+
+
+def groups_for(members: int, servers: int) -> int:
+    """The fewest data groups that spread evenly over `members` nodes and give each of `servers` nodes one to lead."""
+    return min(-(-servers // members), GROUPS_MAX // members) * members
 
 
 def terms(members: Mapping[NodeId, str], token: str, groups: int = 0) -> str:

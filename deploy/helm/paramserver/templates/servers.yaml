@@ -43,6 +43,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: PARAMSERVER_MEMBERS, value: "{{ include "paramserver.members" . }}"}
             - {name: PARAMSERVER_SERVERS, value: "{{ include "paramserver.servers" . }}"}
+            - {name: PARAMSERVER_GROW_TO, value: {{ include "paramserver.text" (.Values.growTo | default 12) | quote }}}
             {{- if ne (.Values.protocol | default "raft") "raft" }}
             - {name: PARAMSERVER_PROTOCOL, value: {{ .Values.protocol | quote }}}
             {{- end }}

@@ -1,0 +1,63 @@
+"""Chooses the number of data groups under `--grow-to`, without changing the id of an existing cluster.
+
+The id depends on that number. A data directory knows its own, and an empty one assumes a new cluster until a member
+reports the id of a cluster with the default number.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import shutil
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from paramserver.consensus.storage.filesystem import OsFileSystem
+from paramserver.consensus.storage.identity import read_identity
+from paramserver.server.catalogue.bootstrap import cluster_id, groups_for
+from paramserver.server.config import NodeConfig
+
+log = logging.getLogger("paramserver")
+
+
+def met_existing_cluster(config: NodeConfig, refusal: str) -> bool:
+    """Whether a member rejected this node because its cluster has the default number of groups."""
+    return bool(config.grow_to) and f"expected {cluster_id(config.members, config.token).hex()}" in refusal
+
+
+class Growth:
+    """Create it before the data directory is opened."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._directory = Path(config.data_dir)
+        self._before: set[Path] | None = None
+        """What the data directory contained, if it was new."""
+
+    def chosen(self) -> NodeConfig:
+        """The configuration with its number of groups. Raises `StorageError`."""
+        config = self._config
+        if config.groups or not config.grow_to:
+            return config
+        if os.path.exists(self._directory / "identity"):
+            stored = re.search(r"groups (\d+)", read_identity(OsFileSystem(), config.data_dir).get("terms", ""))
+            return replace(config, groups=int(stored[1]) if stored else 0)
+        self._before = set()
+        with contextlib.suppress(OSError):  # Opening the directory reports the problem.
+            self._before = set(self._directory.iterdir())
+        return replace(config, groups=groups_for(len(config.members), config.grow_to))
+
+    def restart_if_cluster_exists(self, refusal: str) -> None:
+        """Replace this process if `refusal` shows that its new directory belongs to a cluster with default groups."""
+        config = self._config
+        if self._before is None or not met_existing_cluster(config, refusal):
+            return
+        if read_identity(OsFileSystem(), config.data_dir)["activated"]:
+            return
+        log.warning("the cluster already exists with %d groups, so --grow-to does not apply", len(config.members))
+        for made in set(self._directory.iterdir()) - self._before:
+            shutil.rmtree(made) if made.is_dir() else made.unlink()
+        os.execve(sys.executable, sys.orig_argv, {**os.environ, "PARAMSERVER_GROUPS": str(len(config.members))})
