@@ -330,7 +330,7 @@ class _Compared:
 
 def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
     described, layout, found = client.describe(checkpoint.spec.name), Layout(checkpoint.spec), _Compared()
-    model, parts = described.model, part_digests(checkpoint, described.parts)
+    model, parts = described.model, part_digests(checkpoint, described.spec, described.parts)
     answers = status.ask_cluster(list(client.nodes.values()), blocks=True, model=model)
     unfinished = checkpoint.unfinished
     updated = blocks_in(unfinished.blocks if unfinished is not None else ())

@@ -8,20 +8,22 @@ from paramserver.wire import clocks
 from paramserver.wire.checksum import block_digest
 from paramserver.wire.layout import Layout
 from paramserver.wire.optimizers.groups import first_scalars
+from paramserver.wire.spec import ModelSpec
 from paramserver.wire.tables.keys import HASHES_END
 from paramserver.worker.checkpoint.contents import Checkpoint
 
 
-def part_digests(checkpoint: Checkpoint, parts: int) -> dict[int, tuple[int, str]]:
-    """The version and the digest, by the block number of each part. It reads all rows. Raises CheckpointError."""
+def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[int, tuple[int, str]]:
+    """The version and the digest, by the block number of each part of the loaded model, which has `spec`. It reads all
+    rows. Raises CheckpointError."""
     layout, ticks = Layout(checkpoint.spec), clocks.of_parts(checkpoint.part_clocks, parts)
     versions = [sum(one) if one else checkpoint.step for one in ticks]
     digests: dict[int, list[bytes]] = {}
-    for table in checkpoint.tables:
+    for table, placed in zip(checkpoint.tables, spec.tables, strict=True):
         rows, fingerprints = [0] * parts, [0] * parts
         for page in table.pages():
             for part in range(parts):
-                share = page.within(table.spec, table.spec.part(part, parts))
+                share = page.within(table.spec, placed.part(part, parts))
                 rows[part] += len(share.hashes)
                 fingerprints[part] += fingerprint_of(share.hashes, share.steps, share.values)
         for part in range(parts):

@@ -42,13 +42,14 @@ LOCKS = "locks"
 STRIPES = "stripes"
 """A server that has it also stages and returns sums."""
 MANY_RANKS = "more than 64 ranks"
+SHIFTED_TABLES = "shifted tables"
 ASYNCHRONOUS = ("asp", "ssp")
 SUMS_ANSWER = "b57621db716ba195e39e699a3d23002f"
 """Of the sum over ranks (`paramserver/wire/tree.py`)."""
 ELASTIC_ANSWER = "a1bc093bcad791dc105338323ae62703"
 """Of the same sum over those that are there."""
 KNOWN_COMMANDS = dict.fromkeys(
-    (PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, *ASYNCHRONOUS),
+    (PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES, *ASYNCHRONOUS),
     "00000000000000000000000000000001",
 )
 """These compute nothing: that a server says this tells that it knows the commands, and of `PARTS` what they do to the
@@ -136,6 +137,7 @@ def needed(spec: ModelSpec) -> list[str]:
         + [GROUPS] * bool(spec.param_groups)
         + [TABLES] * bool(spec.tables)
         + [MANY_RANKS] * (spec.ranks > RANKS_DEFAULT)
+        + [SHIFTED_TABLES] * any(table.shift for table in spec.tables)
     )
 
 

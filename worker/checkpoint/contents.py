@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -309,9 +309,14 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
             else {"mode": spec.mode.name, "min_workers": spec.min_workers, "grace_ms": spec.grace_ms}
         ),
         **({"staleness": spec.staleness} if spec.mode is Mode.SSP else {}),
-        **({"tables": [json.loads(table.to_json()) for table in spec.tables]} if spec.tables else {}),
+        **({"tables": [_table_to_json(spec, table) for table in spec.tables]} if spec.tables else {}),
         **(_groups_to_json(spec) if spec.param_groups else {}),
     }
+
+
+def _table_to_json(spec: ModelSpec, table: TableSpec) -> Any:
+    """Only the clocks of an asynchronous model depend on the table's shift."""
+    return json.loads((table if spec.mode.asynchronous else replace(table, shift=0)).to_json())
 
 
 def _groups_to_json(spec: ModelSpec) -> dict[str, Any]:

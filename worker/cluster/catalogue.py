@@ -282,7 +282,7 @@ class Catalogue:
         await self._command(Method.ROLL_BACK, pb.RollBackRequest(roll_back=wish))
 
     async def create(self, spec: ModelSpec) -> Description:
-        request = pb.CreateModelRequest(spec=_checked(spec), stripes=True)
+        request = pb.CreateModelRequest(spec=_checked(spec), stripes=True, shifts=True)
         return self._description(await self._command(Method.CREATE_MODEL, request))
 
     def _description(self, message: Any) -> Description:
@@ -401,6 +401,7 @@ class Catalogue:
             step=step,
             rates=[pb.RateFrom(step=at, learning_rate=rate) for at, rate in rates],
             stripes=True,
+            shifts=True,
         )
         answer = await self._command(Method.LOAD_MODEL, request)
         return LoadGrant(self._description(answer.model), answer.epoch, answer.lease_ms)

@@ -51,7 +51,7 @@ class PageReader(Puller):
         model is read by the number of its `pin` instead of `version`."""
         model = self._model()
         spec = model.spec.tables[table]
-        for part in range(model.parts):
+        for part in sorted(range(model.parts), key=lambda part: spec.part(part, model.parts).start):
             start = 0 if spec.part(part, model.parts) else None
             while start is not None:
                 wanted = pb.PageRequest(table=table, start=start, since=since, state=state)

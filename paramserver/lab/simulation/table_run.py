@@ -76,7 +76,7 @@ class TableRun:
     def rows(self, position: int, hashes: Hashes, version: int) -> Array:
         """Of ascending hashes, at a version that all their parts have."""
         found = [np.empty((0, self.tables[position].dim), np.float32)]
-        for part, references in enumerate(self._parts):
+        for part, references in sorted(enumerate(self._parts), key=lambda one: one[1][position].buckets.start):
             reference = references[position]
             if len(share := hashes[cut(reference.spec, hashes, reference.buckets)]):
                 if version > self.version_of(part):

@@ -10,7 +10,7 @@ import json
 import math
 import numbers
 from collections.abc import Iterator
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any
 
@@ -30,6 +30,7 @@ BUCKET_ROWS_MIN = 16_384
 ADMIT_AFTER_MAX = 255
 """Occurrences are counted in one byte."""
 EXPIRE_AFTER_MAX = 1 << 48
+SHIFT_MAX = 255
 SEED_MAX = (1 << 64) - 1
 COUNTERS_PER_BLOCK = 64
 """The admission filter counts a key in one block of this many bytes."""
@@ -50,6 +51,8 @@ class TableSpec:
     """None until the table has a name."""
     buckets: int = 1
     name: str = "unnamed"
+    shift: int = field(default=0, compare=False, repr=False)
+    """The part that stores the first bucket. The servers choose it, and it changes no result."""
 
     def named(self, name: str) -> TableSpec:
         """Return this spec for a table called `name`. Without a seed, the name determines one."""
@@ -62,15 +65,16 @@ class TableSpec:
 
     def _problems(self) -> Iterator[Problem]:
         yield from name_problems("name", self.name)
-        for field, value, least, most in (
+        for name, value, least, most in (
             ("dim", self.dim, 1, DIM_MAX),
             ("max_rows", self.max_rows, 1, ROWS_MAX),
             ("admit_after", self.admit_after, 1, ADMIT_AFTER_MAX),
             ("expire_after_steps", self.expire_after_steps, 0, EXPIRE_AFTER_MAX),
+            ("shift", self.shift, 0, SHIFT_MAX),
             ("seed", 0 if self.seed is None else self.seed, 0, SEED_MAX),
         ):
             if type(value) is not int or not least <= value <= most:
-                yield Problem(field, f"an integer from {least} to {most:,}", repr(value))
+                yield Problem(name, f"an integer from {least} to {most:,}", repr(value))
         if type(self.buckets) is not int or not 1 <= self.buckets <= BUCKETS_MAX or self.buckets.bit_count() != 1:
             yield Problem("buckets", f"a power of two from 1 to {BUCKETS_MAX}", repr(self.buckets))
         if type(self.init_scale) is not float or not 0.0 <= float32(self.init_scale) < math.inf:
@@ -83,7 +87,7 @@ class TableSpec:
 
     def to_json(self) -> str:
         """Return the text that `from_json` reads. Equal specs give equal text."""
-        found = {field.name: getattr(self, field.name) for field in fields(self)}
+        found = {one.name: getattr(self, one.name) for one in fields(self) if one.compare or self.shift}
         found["optimizer"] = {"kind": self.optimizer.kind, **self.optimizer.numbers()}
         return json.dumps(found, sort_keys=True, separators=(",", ":"))
 
@@ -138,6 +142,7 @@ class TableSpec:
 
     def part(self, index: int, parts: int) -> range:
         """Return the buckets of one of `parts` parts. The range is empty if there are too few buckets."""
+        index = (index - self.shift) % parts
         return range(-(-self.buckets * index // parts), -(-self.buckets * (index + 1) // parts))
 
     def first_hash(self, bucket: int) -> int:

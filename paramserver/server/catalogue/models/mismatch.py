@@ -57,7 +57,7 @@ def _tables(existing: tuple[TableSpec, ...], asked: tuple[TableSpec, ...]) -> li
         (f"tables[{old.name!r}].{field.name}", str(here), str(there))
         for old, new in zip(existing, asked, strict=True)
         for field in fields(TableSpec)
-        if (here := getattr(old, field.name)) != (there := getattr(new, field.name))
+        if field.compare and (here := getattr(old, field.name)) != (there := getattr(new, field.name))
     ]
 
 

@@ -1,0 +1,39 @@
+"""Spreads the small tables of a model over the data groups.
+
+A table with one bucket lies in the first part unless it is shifted, so one group would store and serve all such tables.
+Shifts are chosen before the model is proposed, and are stored in its spec.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+import numpy as np
+
+from paramserver.wire.spec import ModelSpec
+from paramserver.wire.tables.spec import BUCKET_ROWS_MIN
+
+GAIN_MIN = 1.1
+"""Older clients cannot open a model with shifts, so they are used only if the busiest group gains this factor."""
+
+
+def with_shifts(spec: ModelSpec, shifts: Iterable[int]) -> ModelSpec:
+    tables = tuple(replace(table, shift=shift) for table, shift in zip(spec.tables, shifts, strict=True))
+    return replace(spec, tables=tables)
+
+
+def even_shifts(spec: ModelSpec, parts: int) -> list[int]:
+    """A shift for each table. A table's load is the size of the rows that a step with a large batch touches."""
+    loads = [
+        np.array([len(replace(table, shift=0).part(part, parts)) for part in range(parts)])
+        * (min(table.max_rows, BUCKET_ROWS_MIN) * table.dim / table.buckets)
+        for table in spec.tables
+    ]
+    rotations = (np.arange(parts)[None, :] - np.arange(parts)[:, None]) % parts
+    shifts, total = [0] * len(loads), np.zeros(parts)
+    for position in sorted(range(len(loads)), key=lambda position: -loads[position].max()):
+        rotated = loads[position][rotations]
+        shifts[position] = int(np.argmin((rotated * total).sum(axis=1)))
+        total += rotated[shifts[position]]
+    return shifts if np.sum(loads, axis=0).max() >= GAIN_MIN * total.max() else [0] * len(loads)
