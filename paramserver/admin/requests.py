@@ -47,11 +47,12 @@ class AdminError(Exception):
     └── Unreachable  group 0's leader did not answer in time; the change may have been made all the same
     """
 
-    def __init__(self, cause: str, hint: str = "", *, code: str = "") -> None:
+    def __init__(self, cause: str, hint: str = "", *, code: str = "", reason: str = "") -> None:
         super().__init__(cause)
         self.cause = cause
         self.hint = hint
         self.code = code
+        self.reason = reason
 
 
 class Refused(AdminError):
@@ -142,6 +143,17 @@ class PlannedChange:
     moves: tuple[int, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class Round:
+    """One round of a rebalance; `ReshapeResponse` explains the fields."""
+
+    planned: PlannedChange
+    settled: bool = False
+    moves_left: int = 0
+    waiting: str = ""
+    outcome: tuple[str, ...] = ()
+
+
 TOKEN_ROLES = ("reader", "worker", "admin")
 """Each may do what those before it may."""
 
@@ -191,13 +203,30 @@ class Admin:
 
     def change(self, request: pb.ReshapeRequest, *, dry_run: bool = False) -> PlannedChange:
         """`request` says what to change; session, sequence number and `dry_run` are filled in here."""
+        return self._reshape(request, dry_run).planned
+
+    def rebalance(self, wanted: pb.Rebalance, *, dry_run: bool = False) -> Round:
+        """Start the next round. Repeat the call until the result is `settled`."""
+        try:
+            return self._reshape(pb.ReshapeRequest(rebalance=wanted), dry_run)
+        except Refused as refused:
+            if refused.code != "INVALID_ARGUMENT" or not refused.cause.startswith("kind"):
+                raise
+            raise Refused(
+                "the leader of the metadata group (group 0) is an older version, which cannot rebalance",
+                "upgrade all servers first; until then, use paramserver group move or drain one node at a time",
+                code="FAILED_PRECONDITION",
+            ) from None
+
+    def _reshape(self, request: pb.ReshapeRequest, dry_run: bool) -> Round:
         request.dry_run = dry_run
         if not dry_run:
             self._open_session()
             self._sequence += 1
             request.session, request.sequence, request.secret = self._session, self._sequence, self._secret
         answer = self._ask("Reshape", request)
-        return PlannedChange(tuple(answer.steps), tuple(answer.arithmetic), tuple(answer.moves))
+        planned = PlannedChange(tuple(answer.steps), tuple(answer.arithmetic), tuple(answer.moves))
+        return Round(planned, answer.settled, answer.moves_left, answer.waiting, tuple(answer.outcome))
 
     def create_token(self, role: str, models: str = "", life_s: int = 0) -> tuple[str, Tokens]:
         """Returns the whole token, which no server can tell again. `life_s` 0: for ever."""
@@ -292,7 +321,7 @@ class Admin:
                     turn = 0
                     continue
                 if not refusal.retryable and refusal.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED"):
-                    raise Refused(refusal.message, refusal.hint, code=refusal.code) from None
+                    raise Refused(refusal.message, refusal.hint, code=refusal.code, reason=refusal.reason) from None
                 said[address] = refusal.message
                 leader = refusal.leader_address
                 if refusal.reason is Reason.NOT_LEADER and leader and leader != address:

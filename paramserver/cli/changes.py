@@ -11,7 +11,7 @@ import json
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, TextIO
 
 from paramserver.cli import codes, flags
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from paramserver.admin.requests import Admin, AdminError, ClusterView, PlannedChange
 
 POLL_S = 0.1
+NODES_MAX = 1024
 ASK_TIMEOUT_S = 15.0
 """For one answer of group 0's leader."""
 SERVERS = flags.SERVERS
@@ -73,7 +74,8 @@ def look(values: flags.Values) -> ClusterView:
 
 
 def change(values: flags.Values, request: Any, done: Callable[[ClusterView], bool]) -> int:
-    """Request a change, and wait until `done` says that it was made; with --dry-run only have it planned."""
+    """Request a change, or a list of changes, and wait until `done` says that it was made; with --dry-run only have it
+    planned."""
     from paramserver.admin.requests import AdminError
 
     stream = sys.stderr if values["json"] else sys.stdout
@@ -81,7 +83,9 @@ def change(values: flags.Values, request: Any, done: Callable[[ClusterView], boo
     deadline = time.monotonic() + values["timeout"]
     planned: PlannedChange | None = None
     try:
-        planned = admin.change(request, dry_run=values["dry_run"])
+        for one in request if isinstance(request, list) else [request]:
+            planned = joined(planned, admin.change(one, dry_run=values["dry_run"]))
+        assert planned is not None
         tell(planned, stream, dry_run=values["dry_run"])
         finished = values["dry_run"] or values["no_wait"] or wait(admin, done, deadline, stream)
     except AdminError as error:
@@ -100,6 +104,17 @@ def change(values: flags.Values, request: Any, done: Callable[[ClusterView], boo
             code=codes.LATER,
         )
     return codes.OK
+
+
+def joined(first: PlannedChange | None, second: PlannedChange) -> PlannedChange:
+    if first is None:
+        return second
+    return replace(
+        second,
+        steps=tuple(dict.fromkeys(first.steps + second.steps)),
+        arithmetic=tuple(dict.fromkeys(first.arithmetic + second.arithmetic)),
+        moves=first.moves + second.moves,
+    )
 
 
 def interrupted(*, recorded: bool) -> CommandError:
@@ -136,11 +151,9 @@ def wait(admin: Admin, done: Callable[[ClusterView], bool], deadline: float, str
         try:
             view = admin.members()
         except Unreachable as away:
-            _once(f"waiting: {away.cause}", said, stream)
+            once(f"waiting: {away.cause}", said, stream)
         else:
-            for move in view.moves:
-                line = f"group {move.group}: replica {move.replica} on node {move.to_node}: {STAGES[move.stage]}"
-                _once(line + (f" ({move.trouble})" if move.trouble else ""), said, stream)
+            tell_moves(view, said, stream)
             if done(view):
                 print("done", file=stream, flush=True)
                 return True
@@ -149,11 +162,17 @@ def wait(admin: Admin, done: Callable[[ClusterView], bool], deadline: float, str
         time.sleep(POLL_S)
 
 
+def tell_moves(view: ClusterView, said: set[str], stream: TextIO) -> None:
+    for move in view.moves:
+        line = f"group {move.group}: replica {move.replica} on node {move.to_node}: {STAGES[move.stage]}"
+        once(line + (f" ({move.trouble})" if move.trouble else ""), said, stream)
+
+
 SHOWN_BY = "run paramserver group list to see pending moves and what blocks them"
 STAGES = {"create": "being created", "learn": "catching up as a learner", "swap": "becoming a voter"}
 
 
-def _once(line: str, said: set[str], stream: TextIO) -> None:
+def once(line: str, said: set[str], stream: TextIO) -> None:
     if line not in said:
         said.add(line)
         print(f"  {escape(line, 500)}", file=stream, flush=True)
@@ -173,6 +192,18 @@ def command_error(error: AdminError) -> CommandError:
 
 def node_number(text: str) -> int:
     return flags.integer(1, 65_535)(text)
+
+
+def node_numbers(text: str) -> tuple[int, ...]:
+    """`4`, `4,5,6` or `4-6`"""
+    found: list[int] = []
+    for part in text.split(","):
+        first, dash, last = part.partition("-")
+        numbers = range(node_number(first), node_number(last if dash else first) + 1)
+        if not 0 < len(numbers) <= NODES_MAX - len(found):
+            raise ValueError(f"expected at most {NODES_MAX} nodes, with ranges in ascending order, such as 4,6-8")
+        found += numbers
+    return tuple(dict.fromkeys(found))
 
 
 def group_number(text: str) -> int:

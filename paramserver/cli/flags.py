@@ -85,7 +85,7 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
         super().__init__(prog, max_help_position=32)
 
     def _format_args(self, action: argparse.Action, default_metavar: str) -> str:
-        if action.nargs == argparse.OPTIONAL:
+        if action.nargs in (argparse.OPTIONAL, argparse.ZERO_OR_MORE):
             return str(action.metavar or default_metavar)
         return super()._format_args(action, default_metavar)
 
@@ -97,8 +97,10 @@ class HelpFormatter(argparse.RawDescriptionHelpFormatter):
 
 class _Extend(argparse.Action):
     def __call__(self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: Any = None) -> None:
+        if isinstance(values, list):  # the words of a positional argument
+            values = ",".join(values) or None
         given = [one for one in (getattr(namespace, self.dest), values) if one is not None]
-        setattr(namespace, self.dest, NO_VALUE if NO_VALUE in given else ",".join(given))
+        setattr(namespace, self.dest, NO_VALUE if NO_VALUE in given else ",".join(given) if given else None)
 
 
 def add(parser: argparse.ArgumentParser, flags: Sequence[Flag]) -> None:
@@ -115,7 +117,10 @@ def add(parser: argparse.ArgumentParser, flags: Sequence[Flag]) -> None:
         text = (flag.help + shown).replace("%", "%%")
         names = [flag.short, flag.name] if flag.short else [flag.name]
         store, metavar = _Extend if flag.repeats else "store", flag.metavar or flag.key.upper()
-        action = section.add_argument(*names, action=store, nargs="?", const=NO_VALUE, metavar=metavar, help=text)
+        if flag.repeats and not flag.name.startswith("-"):
+            action = section.add_argument(*names, action=store, nargs="*", default=None, metavar=metavar, help=text)
+        else:
+            action = section.add_argument(*names, action=store, nargs="?", const=NO_VALUE, metavar=metavar, help=text)
         vars(action)["describe_default"] = flag.describe_default
 
 

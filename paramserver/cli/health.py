@@ -46,7 +46,7 @@ PAUSE_S = 0.25
 
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "health")
-    from paramserver.admin import status
+    from paramserver.admin import status, zones
 
     until = time.monotonic() + values["wait"]
     committed: dict[int, int] | None = None
@@ -62,7 +62,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         time.sleep(PAUSE_S)
     if values["json"]:
         found = {"healthy": healthy, "groups": groups, "silent": [answer.address for answer in silent]}
-        print(json.dumps({**found, "need_node": bound}))
+        print(json.dumps({**found, "need_node": bound, "critical_zones": zones.critical_zones(answers)}))
     elif not values["quiet"]:
         for group, node in groups.items() if status.reached(answers) else ():  # otherwise nobody knows
             print(f"group {group}: {f'served by node {node}' if node else 'NOT SERVED'}")
@@ -70,6 +70,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
             print(f"no answer from {escape(answer.address)}: {escape(answer.cause)}")
         for group in bound:
             print(f"group {group} would stop without node {values['without']}")
+        for warning in zones.zone_warnings(answers):
+            print(f"warning: {escape(warning, 1000)}")
     if healthy:
         return codes.OK
     return codes.CHECK_FAILED if status.reached(answers) else codes.UNREACHABLE

@@ -10,8 +10,19 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, flags
-from paramserver.cli.changes import CHANGING, LOOKING, Verb, change, look, node_at, node_number, node_or_new
+from paramserver.cli.changes import (
+    CHANGING,
+    LOOKING,
+    Verb,
+    change,
+    look,
+    node_at,
+    node_number,
+    node_numbers,
+    node_or_new,
+)
 from paramserver.cli.flags import Flag
+from paramserver.cli.rebalance import in_rounds
 from paramserver.cli.text import escape, listing
 
 if TYPE_CHECKING:
@@ -56,14 +67,13 @@ def _add(values: flags.Values) -> int:
 def _remove(values: flags.Values) -> int:
     from paramserver.v1 import paramserver_pb2 as pb
 
-    node = values["NODE"]
+    nodes = values["NODE"]
 
     def done(view: ClusterView) -> bool:
-        removed = view.node(node)
-        told = all(one.knows_directory for one in view.nodes if one.up)
-        return removed is not None and removed.state == "removed" and told
+        removed = {one.node for one in view.nodes if one.state == "removed"}
+        return removed.issuperset(nodes) and all(one.knows_directory for one in view.nodes if one.up)
 
-    return change(values, pb.ReshapeRequest(remove=pb.RemoveNode(node=node)), done)
+    return change(values, [pb.ReshapeRequest(remove=pb.RemoveNode(node=node)) for node in nodes], done)
 
 
 def _replace(values: flags.Values) -> int:
@@ -91,23 +101,27 @@ def _check_replace(values: flags.Values, problems: list[str]) -> None:
 def _drain(values: flags.Values) -> int:
     from paramserver.v1 import paramserver_pb2 as pb
 
-    node, leaders_only, undo = values["NODE"], values["leaders_only"], values["undo"]
+    nodes, leaders_only, undo = values["NODE"], values["leaders_only"], values["undo"]
+    if len(nodes) > 1 and not leaders_only and not undo:
+        return in_rounds(values, pb.Rebalance(drain=nodes, drain_only=True))
 
     def done(view: ClusterView) -> bool:
         if undo:
             return not any(move.cancelled for move in view.moves)
         if leaders_only:
-            return not any(group.leader_node == node for group in view.groups)
-        moving = any(move.from_node == node for move in view.moves)
-        return not moving and not any(node in group.nodes() for group in view.groups)
+            return not any(group.leader_node in nodes for group in view.groups)
+        moving = any(move.from_node in nodes for move in view.moves)
+        return not moving and not any(node in nodes for group in view.groups for node in group.nodes())
 
-    request = pb.ReshapeRequest(drain=pb.DrainNode(node=node, leaders_only=leaders_only, undo=undo))
-    return change(values, request, done)
+    drains = [pb.DrainNode(node=node, leaders_only=leaders_only, undo=undo) for node in nodes]
+    return change(values, [pb.ReshapeRequest(drain=one) for one in drains], done)
 
 
 def _check_drain(values: flags.Values, problems: list[str]) -> None:
     if values["leaders_only"] and values["undo"]:
         problems.append("--leaders-only and --undo: choose one")
+    if values["no_wait"] and len(values["NODE"] or ()) > 1 and not values["leaders_only"] and not values["undo"]:
+        problems.append("--no-wait needs a single node: this command starts each round of a drain of several nodes")
 
 
 LIST = Verb(
@@ -118,7 +132,7 @@ LIST = Verb(
     _list,
 )
 ADD = Verb(
-    "Admit a server that was started with --join. It holds no data until you move replicas to it.",
+    "Admit a server that was started with --join. It holds no data until paramserver rebalance moves replicas to it.",
     f"example:\n  paramserver node add 4=127.0.0.1:7104 {SOME}\n",
     (
         Flag("NODE", "the node's number and address: 4=host:port", node_at, metavar="N=HOST:PORT", required=True),
@@ -128,9 +142,12 @@ ADD = Verb(
     _add,
 )
 REMOVE = Verb(
-    "Remove a node permanently. Drain or replace it first: a node that holds replicas cannot be removed.",
+    "Remove nodes permanently. Drain or replace them first: a node that holds replicas cannot be removed.",
     f"example:\n  paramserver node remove 3 {SOME}\n",
-    (Flag("NODE", "the node number", node_number, metavar="N", required=True), *CHANGING),
+    (
+        Flag("NODE", "the node numbers: 3, 4 5 6, or 4-6", node_numbers, metavar="N", required=True, repeats=True),
+        *CHANGING,
+    ),
     "node remove",
     _remove,
 )
@@ -150,10 +167,11 @@ REPLACE = Verb(
     _check_replace,
 )  # fmt: skip
 DRAIN = Verb(
-    "Move a node's leaderships and replicas to other nodes. The node stays empty until --undo.",
-    f"examples:\n  paramserver node drain 3 {SOME} --dry-run\n  paramserver node drain 3 {SOME} --leaders-only\n",
+    "Move the leaderships and replicas of nodes to other nodes. The nodes stay empty until --undo.",
+    f"examples:\n  paramserver node drain 3 {SOME} --dry-run\n  paramserver node drain 3 {SOME} --leaders-only\n"
+    f"  paramserver node drain 4 5 6 {SOME}\n",
     (
-        Flag("NODE", "the node number", node_number, metavar="N", required=True),
+        Flag("NODE", "the node numbers: 3, 4 5 6, or 4-6", node_numbers, metavar="N", required=True, repeats=True),
         Flag("--leaders-only", "move only leaderships, and keep the replicas"),
         Flag("--undo", "let the node hold replicas and lead again, and cancel pending moves"),
         *CHANGING,

@@ -96,7 +96,7 @@ def lines(
     answers: Sequence[Answer], *, blocks: bool = False, view: ClusterView | None = None, width: int | None = None
 ) -> list[str]:
     """The status for people. Tables are at most `width` columns wide; a sentence is one line."""
-    from paramserver.admin import status
+    from paramserver.admin import status, zones
 
     nodes = status.reached(answers)
     node_head = ("node", "address", "state", "incarnation", "version", "kernels")
@@ -118,7 +118,7 @@ def lines(
     out += table_usage.lines(table_usage.usage(answers), width)
     if blocks:
         out += _blocks(nodes, width)
-    problems = stops(answers)
+    problems = stops(answers) + [f"! {escape(one, SENTENCE_MAX)}" for one in zones.zone_warnings(answers)]
     problems += [
         f"! node {node.node}, group {group.group}: "
         f"{escape(group.problem.removeprefix(f'group {group.group}: '), SENTENCE_MAX)}"

@@ -93,10 +93,12 @@ class Assembly:
         lane_listener: LaneListener | None = None,
         post: PostLetter | None = None,
         spill: Path | None = None,
+        on_deleted: Callable[[], None] = lambda: None,
     ) -> None:
         cluster = identity.cluster
         self._spill = spill
         self._limits = limits
+        self._on_deleted = on_deleted
         self._identity = identity
         self._runtime = runtime
         self._threads = threads
@@ -236,11 +238,13 @@ class Assembly:
             on_alarm=self._on_alarm,
             on_leading=lambda term: self._on_leading(group, term),
         )
-        self._counters.include("", lambda: leader.counters)
+        counts = leader.counters  # The leader itself must not be referenced: it would keep a deleted replica in memory.
+        self._counters.include("", lambda: counts)
         return machine, Announced(group, leader, self.board)
 
     def _replica_gone(self, group: GroupId) -> None:
         self.shards.pop(group, None)
+        self._on_deleted()
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
 

@@ -6,16 +6,20 @@ push is not one, but for the streams that stand. Must not know: how any bound is
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import gc
 import os
 from collections.abc import Sequence
 from pathlib import Path
 
 from paramserver.consensus.transport.options import TransportOptions
+from paramserver.server.catalogue.models.footprint import PROCESS_BYTES
 from paramserver.server.config import FOLLOWER_BEHIND_BYTES, NodeConfig
+from paramserver.wire.allocator import give_back_free_memory
 
 MIB = 1 << 20
-BASE_BYTES = 150 * 10**6
+BASE_BYTES = PROCESS_BYTES
 """The interpreter, its packages, gRPC's threads and arenas, tables of groups and models."""
 CALL_BYTES = 64 << 10
 """A call that waits."""
@@ -23,6 +27,19 @@ CONNECTION_BYTES = 256 << 10
 """A connection, its read and write buffers in gRPC; those of the kernel count nowhere here."""
 SLACK_PERCENT = 25
 """What the allocator holds beside the state: buffers between two versions, holes."""
+RETURN_AFTER_S = 2.0
+"""Streams and snapshot transfers of a deleted replica refer to it for a moment, and deletions come in bursts."""
+
+
+async def return_after(deleted: asyncio.Event) -> None:
+    """Give memory back to the system whenever replicas were deleted. The allocator would otherwise keep it."""
+    while True:
+        await deleted.wait()
+        while deleted.is_set():
+            deleted.clear()
+            await asyncio.sleep(RETURN_AFTER_S)
+        gc.collect()  # A replica's parts refer to each other, and servers rarely collect cycles.
+        await asyncio.to_thread(give_back_free_memory)
 
 
 def capacity(root: Path = Path("/")) -> int:

@@ -43,6 +43,7 @@ from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.graceful_stop import hand_over
+from paramserver.server.growth import met_existing_cluster
 from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.known_answers import (
     GROUPS,
@@ -118,6 +119,7 @@ class Node:
         self._server = server
         self._cluster = disk.identity.cluster
         self._counters = Counters()
+        self._deleted = asyncio.Event()
         self._lag = LoopLag()
         self._steps = StepFigures(time.monotonic)
         self._incidents = Incidents(config.node, time.monotonic)
@@ -225,6 +227,7 @@ class Node:
             lane_listener=self._lane_listener,
             post=mailbox.post,
             spill=Path(config.data_dir),
+            on_deleted=self._deleted.set,
         )
         self._contribution = Contribution(
             groups=self._parts.groups,
@@ -274,6 +277,7 @@ class Node:
         self._tasks.append(asyncio.create_task(self._alarms.tell_full_disk(), name="telling of a full disk"))
         self._tasks.append(asyncio.create_task(self._files.run(), name="open files"))
         self._tasks.append(asyncio.create_task(self._idle_connections.run(), name="idle connections"))
+        self._tasks.append(asyncio.create_task(memory.return_after(self._deleted), name="returning memory"))
         introduced = asyncio.create_task(self._introduced())
         stopped = asyncio.create_task(stop.wait())
         await asyncio.wait({introduced, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -368,6 +372,8 @@ class Node:
         try:
             await self._transport.introduced(waiting)
         except FolderReplaced as error:
+            if met_existing_cluster(self._config, str(error)):
+                raise CannotStart(str(error)) from None
             # The others know this node with another data folder. It may join with this one, but only as an empty node;
             # that is recorded on disk before anybody can admit it.
             log.error("%s", error)

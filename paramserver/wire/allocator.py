@@ -33,8 +33,8 @@ def collect_seldom() -> None:
 
 
 def give_back_free_memory(environment: Mapping[str, str] | None = None) -> None:
-    """Once, after `keep_memory`, when what was needed for the start alone is freed: the log was read in segments of
-    64 MiB, which would stay resident for good."""
+    """Call it after `keep_memory`, when much was freed that would otherwise stay resident: the log segments that a
+    start reads, or a deleted replica."""
     environment = os.environ if environment is None else environment
     if environment.get(SWITCH) == "default":
         return  # glibc gave it back already

@@ -157,3 +157,23 @@ def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clie
     clusters[0].start_server(killed[0])
     assert np.array_equal(arrays["tables/ids/weights"], rows[arrays["tables/ids/keys"]])
     assert len(arrays["tables/ids/keys"]) == 500
+
+
+@pytest.mark.parametrize("mode", [paramserver.bsp(), paramserver.asp()], ids=["bsp", "asp"])
+def test_small_tables_are_spread_over_the_groups_and_survive_a_backup(clusters, clients, tmp_path, mode):
+    tables = {
+        f"t{at}": paramserver.table(2, paramserver.adagrad(0.1), max_rows=500, buckets=1 + at % 2) for at in range(6)
+    }
+    one, other = clients
+    with create(one, "spread", {}, tables, mode=mode) as model:
+        trained = train(model, 3)
+        assert {table.shift for table in model.spec.tables} == {0, 1, 2}
+    saved = one.save("spread", tmp_path / "saved.npz")
+    assert any(table.spec.shift for table in files.read(Path(saved.path)).tables) == (mode == paramserver.asp())
+    assert clusters[0].command("backup", "create", str(tmp_path / "backup"), timeout_s=100).returncode == 0
+    restored = clusters[1].command("backup", "restore", str(tmp_path / "backup"), timeout_s=100)
+    assert restored.returncode == 0, restored.stderr
+    one.load(saved.path)
+    for client in (one, other):
+        with create(client, "spread", {}, tables, mode=mode) as model:
+            assert train(model, 3)[1] == trained[1]

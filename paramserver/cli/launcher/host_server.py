@@ -19,7 +19,7 @@ from paramserver.cli.launcher.job import Job
 from paramserver.cli.launcher.machines import Place
 from paramserver.cli.launcher.servers import STATE_FILE
 from paramserver.lab.processes import Child
-from paramserver.server import defaults
+from paramserver.server.catalogue.bootstrap import GROWTH_SERVERS
 
 REPLICAS = 3
 _GROW_TO = "PARAMSERVER_GROW_TO"
@@ -56,7 +56,7 @@ class HostServer:
                 os.environ[flag.environment] = str(files / name)
             command += ["--require-tls", "--tls-cert", str(files / "node.crt"), "--tls-key", str(files / "node.key")]
         unset = {f"PARAMSERVER_{name}": "" for name in _NOT_INHERITED}
-        environment = {**unset, _GROW_TO: os.environ.get(_GROW_TO, str(defaults.GROWTH_SERVERS))}
+        environment = {**unset, _GROW_TO: os.environ.get(_GROW_TO, str(GROWTH_SERVERS))}
         self._server = Child(f"server {node}", command, self._directory / f"server-{node}.log", environment=environment)
         self._children = Servers([self._server] if address else [], say)
 

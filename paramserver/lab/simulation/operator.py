@@ -109,7 +109,7 @@ class SimulatedOperator:
                 request = pb.ReshapeRequest(cancel=pb.CancelMove(group=group))
         return kind, request
 
-    async def _ask(self, kind: str, request: pb.ReshapeRequest) -> None:
+    async def _ask(self, kind: str, request: pb.ReshapeRequest) -> pb.ReshapeResponse | None:
         trace, counts = self._system.cluster.trace, self._system.cluster.counts
         trace.add("operator", f"wants {str(request).split()}")
         self._sequence += 1
@@ -125,11 +125,12 @@ class SimulatedOperator:
         except Refusal as refusal:
             trace.add("operator", f"is refused: {refusal.message}")
             counts[f"wish to {kind} refused"] += 1
-            return
+            return None
         if kind == "replace":
             self._replaces -= 1
         trace.add("operator", f"is answered: {'; '.join(done.steps)}")
         counts[f"wish to {kind} granted"] += 1
+        return done
 
     async def _leader(self, method: str, request: bytes) -> bytes:
         """Ask the leader of group 0. Raises `Refusal` if the refusal is final, or once the run is ending."""

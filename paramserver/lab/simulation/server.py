@@ -215,6 +215,7 @@ class SimulatedServer:
                 incarnation=self.life,
                 version="simulated",
                 durability="fsync",
+                zone=system.zone_of(node),
             ),
             addresses=addresses,
             layout=layout,

@@ -346,6 +346,9 @@ class SystemLoad:
 
     # --- for its parts -----------------------------------------------------------------------------------------------
 
+    def zone_of(self, node: NodeId) -> str:
+        return ""
+
     def service(self, node: NodeId) -> Service | None:
         server = self._servers.get(node)
         host = self.cluster.nodes[node]

@@ -410,14 +410,13 @@ class CatalogueLeader:
             if before is not None and before.ok and not hands_over:
                 # Sent again: it is under way, and a plan made now would say that it can't be.
                 return Reshaped(Plan(steps=("recorded before",)), (before.value,) if before.value else ())
-        plan = await administration.plan(request)
-        if dry_run:
-            return Reshaped(plan)
 
         async def commit(reshape: Reshape) -> Answer:
             return await self.commit_for(caller, reshape)
 
-        return Reshaped(plan, tuple(await administration.carry_out(plan, commit)))
+        async with administration.turn(request):
+            plan = await administration.plan(request, dry_run=dry_run)
+            return Reshaped(plan, () if dry_run else tuple(await administration.carry_out(plan, commit)))
 
     async def change_token(self, command: AccessToken | RevokeToken) -> tuple[NodeId, ...]:
         """Returns the nodes that have not confirmed it within TOLD_MS."""

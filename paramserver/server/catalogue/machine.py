@@ -71,12 +71,13 @@ from paramserver.server.catalogue.state import (
     ModelId,
     Node,
     SessionId,
+    Shard,
 )
 from paramserver.server.catalogue.tokens.records import RevokeToken, change
 from paramserver.server.shard.commands import ReviseTables
 from paramserver.wire.errors import Reason
 from paramserver.wire.protos import View, shared_spec_proto
-from paramserver.wire.spec import Mode
+from paramserver.wire.spec import Mode, ModelSpec
 from paramserver.wire.tables.limits import grown
 
 T = TypeVar("T")
@@ -178,6 +179,10 @@ class CatalogueMachine:
         self.models = {model.model: model for model in contents.models}
         self.leaving = {gone.model: gone for gone in contents.leaving}
         self._held = sharding.loads(self._data_groups, contents.models)
+
+    def shards_for(self, spec: ModelSpec, rule: sharding.Rule) -> tuple[Shard, ...]:
+        """The shards that a model would get if it were created next."""
+        return sharding.place(rule, spec, self._next_model, self._held)
 
     def size_bytes(self) -> int:
         return (

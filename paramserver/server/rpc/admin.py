@@ -132,6 +132,7 @@ class AdminService:
             zone=me.zone,
             protocol=me.protocol,
             memory_capacity=me.memory_capacity,
+            can_rebalance=True,
         )
         if not request.brief:
             self._add_awaited(status)

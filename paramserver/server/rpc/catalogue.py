@@ -173,7 +173,9 @@ class CatalogueService:
         caller = _caller(request.session, request.sequence, request.secret)
         spec = await _spec(request.spec)
         self._check_streams(spec)
-        return protos.from_model(await self._leader.lifecycle.create_model(caller, spec, stripes=request.stripes))
+        return protos.from_model(
+            await self._leader.lifecycle.create_model(caller, spec, stripes=request.stripes, shifts=request.shifts)
+        )
 
     def _check_streams(self, spec: ModelSpec) -> None:
         """A model that exists can still be opened and read. Its ranks are checked when they are claimed."""
@@ -186,7 +188,7 @@ class CatalogueService:
         caller = _caller(request.session, request.sequence, request.secret)
         loaded = Loaded(request.step, protos.to_rates(request.rates))
         model = await self._leader.lifecycle.load_model(
-            caller, await _spec(request.spec), loaded, stripes=request.stripes
+            caller, await _spec(request.spec), loaded, stripes=request.stripes, shifts=request.shifts
         )
         return pb.LoadModelResponse(
             model=protos.from_model(model), epoch=model.initialization.epoch, lease_ms=self._leader.lease_ms

@@ -73,6 +73,9 @@ class GrpcNodeClient:
             tuple(group for group in groups if group not in observed),
             {node: status.directory for node, status in answers.items()},
             {node: status.memory_capacity for node, status in answers.items()},
+            {node: status.zone for node, status in answers.items()},
+            {(state.group, node): state.replica for node, status in answers.items() for state in status.groups},
+            frozenset(node for node, status in answers.items() if not status.can_rebalance),
         )
 
     async def look(self, group: GroupId) -> ObservedGroup:
@@ -122,7 +125,10 @@ class GrpcNodeClient:
                 f"the server at {address} runs {protocol}, but this cluster runs {self._protocol}",
                 hint=f"start it with --protocol {self._protocol}, on a version that has this flag",
             )
-        return UnregisteredNode(found.node, found.node_uuid, found.cluster, found.address, found.state == WAITING)
+        waiting = found.state == WAITING
+        return UnregisteredNode(
+            found.node, found.node_uuid, found.cluster, found.address, waiting, found.memory_capacity
+        )
 
     async def _ask(self, node: Node) -> pb.NodeStatus | None:
         """None: it does not answer, or somebody else does."""

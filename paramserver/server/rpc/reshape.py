@@ -22,6 +22,9 @@ from paramserver.server.catalogue.placement.administration import (
     TransferTo,
 )
 from paramserver.server.catalogue.placement.observations import ObservedGroup
+from paramserver.server.catalogue.placement.planning import Progress
+from paramserver.server.catalogue.placement.rebalancing import Rebalance
+from paramserver.server.catalogue.placement.records import NODES_MAX
 from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.config import split_address
 from paramserver.server.rpc.calls import Context
@@ -78,7 +81,16 @@ class ReshapeService:
                 raise invalid("secret", f"{SECRET_BYTES[0]} to {SECRET_BYTES[1]} bytes", f"{len(request.secret)} bytes")
             caller = Caller(request.session, request.sequence, hashlib.sha256(request.secret).digest())
         shaped = await self._leader.reshape(caller, admin_request_of(request), dry_run=request.dry_run)
-        return pb.ReshapeResponse(steps=shaped.plan.steps, arithmetic=shaped.plan.arithmetic, moves=shaped.moves)
+        progress = shaped.plan.progress or Progress()
+        return pb.ReshapeResponse(
+            steps=shaped.plan.steps,
+            arithmetic=shaped.plan.arithmetic,
+            moves=shaped.moves,
+            settled=progress.settled,
+            moves_left=progress.moves_left,
+            waiting=progress.waiting,
+            outcome=progress.outcome,
+        )
 
 
 def admin_request_of(request: pb.ReshapeRequest) -> AdminRequest:
@@ -107,8 +119,14 @@ def admin_request_of(request: pb.ReshapeRequest) -> AdminRequest:
             return CancelMove(request.cancel.group)
         case "transfer":
             return TransferTo(request.transfer.group, request.transfer.to_node)
+        case "rebalance":
+            asked = request.rebalance
+            if len(asked.drain) > NODES_MAX:
+                raise invalid("rebalance.drain", f"at most {NODES_MAX} nodes", len(asked.drain))
+            return Rebalance(tuple(asked.drain), asked.drain_only, asked.allow_shared_zones)
         case _:
-            raise invalid("kind", "one of add, remove, replace, drain, move, cancel, transfer", "none of them")
+            kinds = "add, remove, replace, drain, move, cancel, transfer, rebalance"
+            raise invalid("kind", f"one of {kinds}", "none of them")
 
 
 def _address(field: str, text: str) -> str:

@@ -43,13 +43,13 @@ class FakeGroup:
 class FakeCluster:
     """`folders`: node -> uuid of the folder that runs there now; `replicas`: (node, uuid) -> {(group, replica)}."""
 
-    def __init__(self, nodes: int = 3) -> None:
+    def __init__(self, nodes: int = 3, groups: int = 0) -> None:
         members = {node: f"h:{node}" for node in range(1, nodes + 1)}
         self.folders = {node: uuid(node) for node in members}
         self.addresses = dict(members)
         self.groups = {
             group: FakeGroup(configuration, leader=configuration.voters[0])
-            for group, configuration in layout(members).items()
+            for group, configuration in layout(members, groups).items()
         }
         self.replicas: dict[bytes, set[tuple[int, int]]] = {uuid(node): set() for node in members}
         for group, one in self.groups.items():
@@ -58,6 +58,9 @@ class FakeCluster:
                 one.match[voter] = one.last_index
         self.tombstones: set[tuple[bytes, int, int]] = set()
         self.down: set[int] = set()
+        self.zones: dict[int, str] = {}
+        self.memory: dict[int, int] = {}
+        self.older: set[int] = set()
         self.told: dict[bytes, int] = {}
         self.calls = 0
         self.before: Callable[[str], None] = lambda what: None
@@ -100,7 +103,15 @@ class FakeCluster:
         known = list(nodes)
         up = frozenset(node.node for node in known if node.node not in self.down and self._stands(node))
         seen = {group: self.observed(group) for group in groups if self._voters_up(group)}
-        return Survey(up, seen, tuple(group for group in groups if group not in seen))
+        return Survey(
+            up,
+            seen,
+            tuple(group for group in groups if group not in seen),
+            memory={node: self.memory.get(node, 0) for node in up},
+            zones={node: self.zones.get(node, "") for node in up},
+            replicas={(group, node): one for node in up for group, one in self.replicas[self.folders[node]]},
+            older=up & self.older,
+        )
 
     async def look(self, group: int) -> ObservedGroup:
         await asyncio.sleep(0)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from paramserver.server.catalogue.placement import planning, replica_moves
+from paramserver.server.catalogue.placement import draining, planning, replica_moves
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeState
 from paramserver.wire.errors import Reason, Refusal
@@ -248,7 +248,7 @@ def test_random_drains_and_replacements_through_crashes_end_whole(seed: int) -> 
                 if request == "add":
                     plan = planning.Plan(Reshape("add", (cluster.start(first + 1 + number),)))
                 elif request == "drain":
-                    plan = planning.drain(cluster.placement, survey, node)
+                    plan = draining.drain(cluster.placement, survey, node)
                 elif request == "replace":
                     fresh = cluster.start(first + 1 + number)
                     cluster.down.add(node)

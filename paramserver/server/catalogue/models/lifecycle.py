@@ -24,16 +24,17 @@ from paramserver.server.catalogue.commands import (
 )
 from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.models.admission import MemoryAdmission
 from paramserver.server.catalogue.models.mismatch import mismatch
 from paramserver.server.catalogue.models.sharding import Rule
 from paramserver.server.catalogue.models.table import load_problems
-from paramserver.server.catalogue.models.table_memory import check_memory
+from paramserver.server.catalogue.models.table_shifts import even_shifts, with_shifts
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
 from paramserver.server.catalogue.state import Model, ModelId, SessionId
-from paramserver.server.known_answers import DISCARD, PARTS, REVISED_TABLES, STRIPES, needed
+from paramserver.server.known_answers import DISCARD, PARTS, REVISED_TABLES, SHIFTED_TABLES, STRIPES, needed
 from paramserver.server.shard.commands import Loaded, OpenShard, ReviseTables
 from paramserver.wire.errors import Reason, Refusal, refuse_problems
 from paramserver.wire.listing import listed
@@ -67,6 +68,8 @@ class LifecycleHost(ClientRequests, Protocol):
 
     async def survey(self) -> Survey: ...
 
+    def now_ms(self) -> int: ...
+
     def holder(self, session: SessionId) -> str: ...
 
     def lease_ends_in_ms(self, key: LeaseKey) -> int: ...
@@ -78,10 +81,13 @@ class Lifecycle:
     def __init__(self, leader: LifecycleHost, machine: CatalogueMachine) -> None:
         self._leader = leader
         self._machine = machine
+        self._memory = MemoryAdmission(machine, leader.survey, leader.now_ms)
 
-    async def create_model(self, caller: Caller, spec: ModelSpec, *, stripes: bool = False) -> Model:
+    async def create_model(
+        self, caller: Caller, spec: ModelSpec, *, stripes: bool = False, shifts: bool = False
+    ) -> Model:
         """The model, complete in all its groups (M2 created-everywhere). `stripes`: the client can use a striped
-        model."""
+        model. `shifts`: it can use shifted tables."""
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
         spec = replace(spec, name=self._machine.known_as(spec.name))
@@ -96,8 +102,9 @@ class Lifecycle:
                 retry_after_ms=LOADING_RETRY_MS,
             )
         if existing is None:
+            spec = self._spread(spec, shifts=shifts)
             self._check_all_nodes_know(spec)
-            await self._check_memory(spec)
+            await self._check_memory(spec, stripes=stripes)
         answer = await self._commit_spec(caller, CreateModel(spec, self._rule(spec, stripes=stripes)))
         model = await self._complete(reconciler, answer.value)
         if not stripes and any(shard.stride > 1 for shard in model.shards):
@@ -107,9 +114,18 @@ class Lifecycle:
                 field="stripes",
                 hint="upgrade the client",
             )
+        if not shifts and any(table.shift for table in model.spec.tables):
+            raise Refusal(
+                Reason.CONFLICT,
+                f"the tables of model {spec.name!r} are spread over the groups, which this client does not support",
+                field="shifts",
+                hint="upgrade the client",
+            )
         return model
 
-    async def load_model(self, caller: Caller, spec: ModelSpec, loaded: Loaded, *, stripes: bool = False) -> Model:
+    async def load_model(
+        self, caller: Caller, spec: ModelSpec, loaded: Loaded, *, stripes: bool = False, shifts: bool = False
+    ) -> Model:
         """A new generation of the model of that name, or its first, complete in all its groups: its initialization
         lease is the caller's, and it takes the name when it is opened."""
         reconciler = self._leader.require_leadership().reconciler
@@ -118,8 +134,12 @@ class Lifecycle:
             raise Refusal(Reason.INVALID, problems)
         spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
+        saved_shifts = [table.shift for table in spec.tables]
         spec = await self._grow_existing(caller, spec)
-        await self._check_memory(spec)
+        # An asynchronous checkpoint has clocks for each part, so its rows must return to the same parts.
+        keeps_shifts = spec.tables and spec.mode.asynchronous
+        spec = with_shifts(spec, saved_shifts) if keeps_shifts else self._spread(spec, shifts=shifts)
+        await self._check_memory(spec, stripes=stripes)
         try:
             answer = await self._commit_spec(caller, LoadModel(spec, loaded, self._rule(spec, stripes=stripes)))
         except NotApplied as refused:
@@ -176,7 +196,7 @@ class Lifecycle:
             if lacking := listed((f"node {node}" for node in self._leader.lacking(REVISED_TABLES)), ", "):
                 hint = f"upgrade or start {lacking} with this server's version to raise max_rows"
                 raise mismatch(found.spec, wanted, hint)
-            await self._check_memory(wanted)
+            await self._memory.check(wanted, found.shards, grows=True)
             await self._leader.commit(
                 ReviseTables(model=found.model, generation=found.generation, max_rows=limits_of(wanted))
             )
@@ -184,6 +204,13 @@ class Lifecycle:
                 found.model, lambda group: group.max_rows == limits_of(self._leader.describe(model=found.model).spec)
             )
         return self._leader.describe(model=found.model).spec
+
+    def _spread(self, spec: ModelSpec, *, shifts: bool) -> ModelSpec:
+        if not spec.tables:
+            return spec
+        if shifts and not self._leader.lacking(SHIFTED_TABLES):
+            return with_shifts(spec, even_shifts(spec, len(self._machine.groups) - 1))
+        return with_shifts(spec, [0] * len(spec.tables))
 
     def _rule(self, spec: ModelSpec, *, stripes: bool) -> Rule:
         """Stripes help only where gradients arrive during a backward pass. Results do not depend on them, so a cluster
@@ -204,11 +231,8 @@ class Lifecycle:
                     hint=f"upgrade or start {lacking} with this server's version, then create the model",
                 )
 
-    async def _check_memory(self, spec: ModelSpec) -> None:
-        if spec.tables:
-            survey = await self._leader.survey()
-            others = (model.spec for model in self._machine.models.values())
-            check_memory(spec, others, survey, len(self._machine.groups) - 1)
+    async def _check_memory(self, spec: ModelSpec, *, stripes: bool) -> None:
+        await self._memory.check(spec, self._machine.shards_for(spec, self._rule(spec, stripes=stripes)))
 
     async def _commit_spec(self, caller: Caller, command: CreateModel | LoadModel) -> Answer:
         try:

@@ -8,20 +8,31 @@ planned on a survey made for it, and a dry run ends there; a plan is recorded as
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import TypeAlias
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.consensus.core.interface import GroupId, Home, NodeId
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.placement import planning
+from paramserver.server.catalogue.models.footprint import Footprints
+from paramserver.server.catalogue.placement import draining, planning, rebalancing
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement.planning import Plan
-from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Reshape
+from paramserver.server.catalogue.placement.planning import Plan, Regroup, Transfer
+from paramserver.server.catalogue.placement.rebalancing import Rebalance
+from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftover, Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Node
 from paramserver.wire.errors import Reason, Refusal, invalid
+
+log = logging.getLogger(__name__)
+
+DELETE_TIMEOUT_S = 2.0
+"""A dead node must not use up the time that the caller waits for its response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +80,9 @@ class TransferTo:
     to_node: NodeId
 
 
-AdminRequest: TypeAlias = AddNode | RemoveNode | ReplaceNode | DrainNode | MoveReplica | CancelMove | TransferTo
+AdminRequest: TypeAlias = (
+    AddNode | RemoveNode | ReplaceNode | DrainNode | MoveReplica | CancelMove | TransferTo | Rebalance
+)
 
 
 class Administration:
@@ -80,16 +93,29 @@ class Administration:
         self._node_client = node_client
         self._cluster = cluster
         self.mover = mover
+        self._footprints = Footprints()
+        self._rebalancing = asyncio.Lock()
+
+    def turn(self, request: AdminRequest) -> contextlib.AbstractAsyncContextManager[None]:
+        """Hold this from `plan` to `carry_out`, so that concurrent rebalances take turns and share the work."""
+        return self._rebalancing if isinstance(request, Rebalance) else contextlib.nullcontext()
 
     async def survey(self) -> Survey:
         return await self._node_client.survey(self._machine.nodes.values(), self._machine.groups)
 
-    async def plan(self, request: AdminRequest) -> Plan:
+    async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> Plan:
         """The steps that the request takes now. Raises `Refusal` where it cannot be done."""
         newcomer = await self._newcomer(request)
+        before = self._machine.placement
         survey = await self.survey()
         placement = self._machine.placement
+        memory = {**survey.memory, newcomer.node: newcomer.memory} if newcomer is not None else survey.memory
+        survey = replace(survey, memory=memory, reserved=self._footprints.total(self._machine.models.values()))
         match request:
+            case Rebalance():
+                if before.directory != placement.directory:  # The survey may lack a node or the result of a move.
+                    return await self.plan(request, dry_run=dry_run)
+                return rebalancing.plan(placement, survey, request, dry_run=dry_run)
             case AddNode(address=address):
                 return planning.add(placement, survey, _present(newcomer), address)
             case RemoveNode(node):
@@ -102,7 +128,7 @@ class Administration:
             case DrainNode(node, leaders_only=True):
                 return planning.drain_leaders(placement, survey, node)
             case DrainNode(node):
-                return planning.drain(placement, survey, node)
+                return draining.drain(placement, survey, node)
             case MoveReplica(group, from_node, to_node):
                 return planning.move(placement, survey, group, from_node, to_node)
             case CancelMove(group):
@@ -114,17 +140,54 @@ class Administration:
         """Record the plan and hand leaderships over. Returns the numbers of the moves begun; they go on by
         themselves."""
         moves: list[int] = []
+        # These come first: a request that is repeated after its `reshape` was recorded is not planned again.
+        await asyncio.gather(*map(self._delete, plan.strays))
+        for regroup in plan.regroups:
+            await self._regroup(regroup)
         if plan.reshape is not None:
             first = (await commit(plan.reshape)).value
             moves = list(range(first, first + len(plan.reshape.moves)))
             self.mover.poke()
         for transfer in plan.transfers:
-            observed = await self._node_client.look(transfer.group)
-            if observed.leader != transfer.to:
-                await self._node_client.transfer(observed, transfer.to)
+            try:
+                await self._transfer(transfer)
+            except Refusal as refusal:
+                if plan.progress is None:
+                    raise
+                log.info("group %d: %s; the next round tries again", transfer.group, refusal.message)
         return moves
 
     # --- parts
+
+    async def _transfer(self, transfer: Transfer) -> None:
+        observed = await self._node_client.look(transfer.group)
+        if observed.leader != transfer.to:
+            await self._node_client.transfer(observed, transfer.to)
+
+    async def _regroup(self, regroup: Regroup) -> None:
+        """Raises a retryable `Refusal` if it was not done, so that the caller's request is planned again."""
+        observed, voters = regroup.observed, regroup.voters
+        try:
+            if observed.leader not in voters:
+                # Only the metadata group shrinks, so the leader that would leave is this one.
+                await self._node_client.transfer(observed, max(voters, key=lambda one: observed.match.get(one, 0)))
+                raise Refusal(Reason.NOT_READY, "its leadership was transferred first")
+            await self._node_client.change(observed, voters=voters, learners=observed.configuration.learners)
+        except Refusal as refusal:
+            message = f"the voters of group {observed.group} were not changed yet: {refusal.message}"
+            raise Refusal(Reason.NOT_READY, message) from None
+        removed = [(one, observed.node_of(one)) for one in observed.configuration.voters if one not in voters]
+        strays = [Leftover(observed.group, one, node, self._node(node).node_uuid) for one, node in removed]
+        await asyncio.gather(*map(self._delete, strays))
+
+    async def _delete(self, stray: Leftover) -> None:
+        """Delete a former member. If that fails, the next rebalance finds the replica again."""
+        home = Home(stray.replica, stray.node, stray.node_uuid, self._node(stray.node).address)
+        try:
+            async with asyncio.timeout(DELETE_TIMEOUT_S):
+                await self._node_client.delete(home, stray.group, stray.replica)
+        except (Refusal, TimeoutError) as error:
+            log.info("replica %d of group %d stays on node %d: %r", stray.replica, stray.group, stray.node, error)
 
     async def _newcomer(self, request: AdminRequest) -> UnregisteredNode | None:
         """The server that answers at the address in the request; None for a request without one."""

@@ -82,6 +82,13 @@ class Survey:
     directories: Mapping[NodeId, int] = field(default_factory=dict)
     memory: Mapping[NodeId, int] = field(default_factory=dict)
     """The bytes of memory that each node may use; 0 if it does not know."""
+    zones: Mapping[NodeId, str] = field(default_factory=dict)
+    replicas: Mapping[tuple[GroupId, NodeId], ReplicaId] = field(default_factory=dict)
+    """The replicas that the nodes store, including former members."""
+    older: frozenset[NodeId] = frozenset()
+    """Nodes whose version cannot rebalance."""
+    reserved: Mapping[GroupId, int] = field(default_factory=dict)
+    """The bytes of memory that one replica of each group needs, according to the models' specs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +100,7 @@ class UnregisteredNode:
     cluster: bytes
     address: str
     waiting: bool
+    memory: int = 0
 
 
 class NodeClient(Protocol):

@@ -9,18 +9,21 @@ plans are carried out.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
+from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
+from paramserver.server.catalogue.placement.balance import UNLIMITED, Host, Layout, Voters
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement.records import Placement, Reshape, WantedMove
+from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import Node, NodeState
 from paramserver.wire.errors import Reason, Refusal
 
 LINES_SHOWN = 2
 """Groups whose arithmetic a refusal shows; those that would lose their quorum come first."""
+MORE_MEMORY = "add nodes or memory, or delete models; paramserver plan estimates what a model needs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,13 +34,35 @@ class Transfer:
 
 
 @dataclass(frozen=True, slots=True)
+class Regroup:
+    """Reorders a group's voters or removes some. It copies no data, so it is made at once and not recorded."""
+
+    observed: ObservedGroup
+    voters: tuple[ReplicaId, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """Of a rebalance; see `ReshapeResponse`."""
+
+    settled: bool = False
+    moves_left: int = 0
+    waiting: str = ""
+    outcome: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
-    """`reshape` None: nothing is recorded. `steps` and `arithmetic` are for people."""
+    """`reshape` None: nothing is recorded. `steps` and `arithmetic` are for people. `strays`: former members to
+    delete."""
 
     reshape: Reshape | None = None
     transfers: tuple[Transfer, ...] = ()
     steps: tuple[str, ...] = ()
     arithmetic: tuple[str, ...] = ()
+    regroups: tuple[Regroup, ...] = ()
+    strays: tuple[Leftover, ...] = ()
+    progress: Progress | None = None
 
 
 # --- arithmetic
@@ -102,8 +127,8 @@ def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, addres
 
 
 def remove(placement: Placement, survey: Survey, number: NodeId) -> Plan:
-    node = _known(placement, number)
-    held = {group: observed for group, observed in _all(survey) if observed.at(number)}
+    node = known_node(placement, number)
+    held = {group: observed for group, observed in all_groups(survey) if observed.at(number)}
     if held:
         lines = sorted((_without(observed, number, survey.up) for observed in held.values()), reverse=True)
         shown = "; ".join(line for _, line in lines[:LINES_SHOWN])
@@ -124,7 +149,7 @@ def remove(placement: Placement, survey: Survey, number: NodeId) -> Plan:
 
 def replace_node(placement: Placement, survey: Survey, old: NodeId, new: Node) -> Plan:
     """`new`: another node, or the same number with another folder."""
-    leaving = _known(placement, old)
+    leaving = known_node(placement, old)
     nodes: list[Node] = []
     if new.node == old:
         if new.node_uuid == leaving.node_uuid:
@@ -141,11 +166,11 @@ def replace_node(placement: Placement, survey: Survey, old: NodeId, new: Node) -
             )
         elif new.node not in survey.up:
             raise Refusal(Reason.QUORUM, f"node {new.node} does not respond", hint="start it first")
-        _nothing_arrives(placement, old)
+        nothing_arrives(placement, old)
         nodes.append(replace(leaving, state=NodeState.DRAINING, then_remove=True))
         up = survey.up
     moves, steps, arithmetic = [], [], []
-    for group, observed in _all(survey):
+    for group, observed in all_groups(survey):
         moving = placement.move_of(group)
         if moving is not None and (moving.from_node, moving.to_node) == (old, new.node):
             steps.append(f"group {group}: its replica is already moving to node {new.node}")
@@ -158,10 +183,11 @@ def replace_node(placement: Placement, survey: Survey, old: NodeId, new: Node) -
                     group=group,
                     hint=f"replace node {old} with a new node, or drain it: paramserver node drain {old}",
                 )
-            _one_at_a_time(placement, group)
+            one_at_a_time(placement, group)
             arithmetic.append(change_possible(observed, up))
-            moves.append(_move(observed, replica, old, leaving.node_uuid, new.node))
-            steps.append(_swap_step(observed, replica, old, new.node))
+            moves.append(wanted_move(observed, replica, old, leaving.node_uuid, new.node))
+            steps.append(swap_step(observed, replica, old, new.node))
+    _check_room(placement, survey, new.node, [one.group for one in moves])
     first = [f"record node {new.node} at {new.address}, data directory {new.node_uuid.hex()}"] if new in nodes else []
     last = [f"remove node {old}"] if new.node != old else []
     why = f"replace node {old} by node {new.node}" if new.node != old else f"replace the data directory of node {old}"
@@ -169,36 +195,9 @@ def replace_node(placement: Placement, survey: Survey, old: NodeId, new: Node) -
     return Plan(plan, (), (*first, *steps, *last), tuple(arithmetic))
 
 
-def drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
-    """A place for every replica of the node, or a refusal with the arithmetic."""
-    node = _known(placement, number)
-    _nothing_arrives(placement, number)
-    load = _load(placement, survey)
-    moves, steps, arithmetic = [], [], []
-    for group, observed in _all(survey):
-        moving = placement.move_of(group)
-        if moving is not None and moving.from_node == number:
-            steps.append(f"group {group}: its replica is already moving to node {moving.to_node}")
-            continue
-        for replica in observed.at(number):
-            _one_at_a_time(placement, group)
-            arithmetic.append(change_possible(observed, survey.up))
-            target = _place(placement, survey, observed, number, load)
-            load[target] += 1
-            moves.append(_move(observed, replica, number, node.node_uuid, target))
-            steps.append(_swap_step(observed, replica, number, target))
-    drained = replace(node, state=NodeState.DRAINING)
-    nodes = (drained,) if drained != node else ()
-    if not moves and not nodes:
-        return Plan(steps=(*steps, f"nothing more: node {number} is draining and holds no other replica"))
-    if not moves:
-        steps.append(f"record that node {number} receives no replicas; it holds none")
-    return Plan(Reshape(f"drain node {number}", nodes, tuple(moves)), (), tuple(steps), tuple(arithmetic))
-
-
 def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> Plan:
     """Others lead what the node leads; its replicas stay."""
-    node = _known(placement, number)
+    node = known_node(placement, number)
     leads = Counter(observed.leader_node for observed in survey.groups.values())
     transfers, steps, arithmetic = [], [], []
     for group, observed in sorted(survey.groups.items()):
@@ -232,7 +231,7 @@ def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> Plan:
 
 
 def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
-    node = _known(placement, number)
+    node = known_node(placement, number)
     active = replace(node, state=NodeState.ACTIVE, then_remove=False)
     cancel = tuple(move.group for move in placement.moves.values() if move.from_node == number and not move.cancelled)
     if active == node and not cancel:
@@ -247,7 +246,7 @@ def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
 
 def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId, to_node: NodeId) -> Plan:
     observed = _observed(survey, group)
-    source, target = _known(placement, from_node), _known(placement, to_node)
+    source, target = known_node(placement, from_node), known_node(placement, to_node)
     held = observed.at(from_node)
     if not held:
         raise Refusal(
@@ -273,13 +272,14 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
             group=group,
             hint="start it first",
         )
-    _one_at_a_time(placement, group)
+    one_at_a_time(placement, group)
     arithmetic = change_possible(observed, survey.up)
-    wanted = _move(observed, held[0], from_node, source.node_uuid, to_node)
+    _check_room(placement, survey, to_node, [group])
+    wanted = wanted_move(observed, held[0], from_node, source.node_uuid, to_node)
     return Plan(
         Reshape(f"move group {group} from node {from_node} to node {to_node}", (), (wanted,)),
         (),
-        (_swap_step(observed, held[0], from_node, to_node),),
+        (swap_step(observed, held[0], from_node, to_node),),
         (arithmetic,),
     )
 
@@ -297,7 +297,7 @@ def cancel(placement: Placement, survey: Survey, group: GroupId) -> Plan:
 
 def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: NodeId) -> Plan:
     observed = _observed(survey, group)
-    _known(placement, to_node)
+    known_node(placement, to_node)
     voters = [voter for voter in observed.configuration.voters if observed.node_of(voter) == to_node]
     if not voters:
         what = "a learner" if observed.at(to_node) else "no replica"
@@ -319,10 +319,74 @@ def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: Node
     return Plan(None, (Transfer(group, voters[0], to_node),), (step,), (standing(observed, survey.up),))
 
 
+# --- memory and zones
+
+
+def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] = ()) -> dict[NodeId, Host]:
+    """The nodes as the balancer sees them, if the nodes in `leaving` are drained too."""
+    return {
+        number: Host(
+            zone=survey.zones.get(number, ""),
+            room=survey.memory[number] - PROCESS_BYTES if survey.memory.get(number) else UNLIMITED,
+            up=number in survey.up,
+            leaving=number in leaving or node.state in (NodeState.DRAINING, NodeState.REMOVED),
+            leads=node.state is NodeState.ACTIVE and number not in leaving,
+        )
+        for number, node in sorted(placement.nodes.items())
+    }
+
+
+def layout_of(placement: Placement, survey: Survey, cancelled: Collection[GroupId] = ()) -> Layout:
+    """The voters once the recorded moves are complete, except those of the groups in `cancelled`."""
+    layout = {group: observed.voter_nodes() for group, observed in all_groups(survey)}
+    for one in placement.moves.values():
+        voters = layout[one.group]
+        if not one.cancelled and one.group not in cancelled and one.to_node not in voters:
+            replaced = tuple(one.to_node if node == one.from_node else node for node in voters)
+            layout[one.group] = replaced if one.from_node in voters else (*voters, one.to_node)
+    for node in {node for voters in layout.values() for node in voters} - placement.nodes.keys():
+        raise Refusal(Reason.NOT_READY, f"node {node} is not registered yet; the cluster is still starting")
+    return layout
+
+
+def hosted(placement: Placement, survey: Survey) -> dict[NodeId, set[GroupId]]:
+    """The groups of which each node has a replica, or is about to get one."""
+    found: dict[NodeId, set[GroupId]] = {}
+    places = [(node, group) for group, observed in survey.groups.items() for node in observed.nodes]
+    for node, group in places + [(one.to_node, one.group) for one in placement.moves.values() if not one.cancelled]:
+        found.setdefault(node, set()).add(group)
+    return found
+
+
+def no_room(survey: Survey, used: Mapping[NodeId, int], group: GroupId, nodes: Iterable[NodeId]) -> Refusal:
+    """For a replica that none of the nodes can take. `used`: the bytes of their other replicas."""
+    size = survey.reserved.get(group, 0)
+    needed = {node: PROCESS_BYTES + used.get(node, 0) + size for node in nodes}
+    full = [node for node, total in needed.items() if 0 < survey.memory.get(node, 0) < total]
+    shown = [f"node {n} would need {gigabytes(needed[n])} and has {gigabytes(survey.memory[n])}" for n in full[:3]]
+    shown += ["the other nodes are in the zones of its other replicas"] * (len(full) < len(needed))
+    message = f"too little memory for a replica of group {group} ({gigabytes(size)}): {'; '.join(shown)}"
+    return Refusal(Reason.CONFLICT, message, group=group, hint=MORE_MEMORY)
+
+
+def _check_room(placement: Placement, survey: Survey, node: NodeId, arriving: Sequence[GroupId]) -> None:
+    used = sum(survey.reserved.get(group, 0) for group in hosted(placement, survey).get(node, set()) - set(arriving))
+    for group in arriving:
+        size = survey.reserved.get(group, 0)
+        if size and 0 < survey.memory.get(node, 0) < PROCESS_BYTES + used + size:
+            raise no_room(survey, {node: used}, group, [node])
+        used += size
+
+
+def regroup(observed: ObservedGroup, nodes: Voters) -> Regroup:
+    voter_at = {observed.node_of(voter): voter for voter in observed.configuration.voters}
+    return Regroup(observed, tuple(voter_at[node] for node in nodes))
+
+
 # --- parts
 
 
-def _known(placement: Placement, number: NodeId) -> Node:
+def known_node(placement: Placement, number: NodeId) -> Node:
     node = placement.nodes.get(number)
     if node is None:
         raise Refusal(
@@ -334,7 +398,7 @@ def _known(placement: Placement, number: NodeId) -> Node:
     return node
 
 
-def _all(survey: Survey) -> list[tuple[GroupId, ObservedGroup]]:
+def all_groups(survey: Survey) -> list[tuple[GroupId, ObservedGroup]]:
     """Every group there is. Raises where one can't be judged."""
     if survey.silent:
         raise Refusal(
@@ -346,7 +410,7 @@ def _all(survey: Survey) -> list[tuple[GroupId, ObservedGroup]]:
     return sorted(survey.groups.items())
 
 
-def _one_at_a_time(placement: Placement, group: GroupId) -> None:
+def one_at_a_time(placement: Placement, group: GroupId) -> None:
     """Apply refuses it as well; a dry run should say so too."""
     moving = placement.move_of(group)
     if moving is not None:
@@ -359,11 +423,11 @@ def _one_at_a_time(placement: Placement, group: GroupId) -> None:
         )
 
 
-def _nothing_arrives(placement: Placement, number: NodeId) -> None:
+def nothing_arrives(placement: Placement, number: NodeId) -> None:
     """A node that is to be emptied: what is on its way there would stay."""
     for move in placement.moves.values():
         if move.to_node == number and not move.cancelled:
-            _one_at_a_time(placement, move.group)
+            one_at_a_time(placement, move.group)
 
 
 def _without(observed: ObservedGroup, number: NodeId, up: Collection[NodeId]) -> tuple[bool, str]:
@@ -395,11 +459,13 @@ def _state(placement: Placement, number: NodeId) -> NodeState:
     return NodeState.ACTIVE if node is None else node.state
 
 
-def _move(observed: ObservedGroup, old: ReplicaId, from_node: NodeId, from_uuid: bytes, to_node: NodeId) -> WantedMove:
+def wanted_move(
+    observed: ObservedGroup, old: ReplicaId, from_node: NodeId, from_uuid: bytes, to_node: NodeId
+) -> WantedMove:
     return WantedMove(observed.group, to_node, old, from_node, from_uuid, observed.next_replica)
 
 
-def _swap_step(observed: ObservedGroup, replica: ReplicaId, from_node: NodeId, to_node: NodeId) -> str:
+def swap_step(observed: ObservedGroup, replica: ReplicaId, from_node: NodeId, to_node: NodeId) -> str:
     return (
         f"group {observed.group}: add a learner on node {to_node}; once it has caught up, make it a voter in place "
         f"of replica {replica} on node {from_node}; then delete that replica"
@@ -413,52 +479,6 @@ def _leader(observed: ObservedGroup) -> str:
 def _unchanged(survey: Survey) -> tuple[str, ...]:
     """Nothing about quorums changes: say how they stand."""
     return tuple(standing(observed, survey.up) for _, observed in sorted(survey.groups.items()))
-
-
-def _load(placement: Placement, survey: Survey) -> Counter[NodeId]:
-    """Replicas a node, those on their way included."""
-    load: Counter[NodeId] = Counter()
-    for observed in survey.groups.values():
-        load.update(observed.nodes)
-    load.update(one.to_node for one in placement.moves.values())
-    return load
-
-
-def _place(
-    placement: Placement, survey: Survey, observed: ObservedGroup, leaving: NodeId, load: Counter[NodeId]
-) -> NodeId:
-    """The least loaded live node without a replica of the group."""
-    held = set(observed.nodes)
-    possible = [
-        node.node
-        for node in placement.nodes.values()
-        if node.node in survey.up
-        and node.node not in held
-        and node.node != leaving
-        and node.state in (NodeState.ACTIVE, NodeState.NO_LEADERS)
-    ]
-    if possible:
-        return min(possible, key=lambda node: (load[node], node))
-    usable = sorted(
-        node.node
-        for node in placement.nodes.values()
-        if node.node in survey.up and node.node != leaving and node.state in (NodeState.ACTIVE, NodeState.NO_LEADERS)
-    )
-    replicas = f"{len(observed.members)} replica{'s' if len(observed.members) > 1 else ''}"
-    down = sorted(
-        node.node
-        for node in placement.nodes.values()
-        if node.node not in survey.up and node.node != leaving and node.state is not NodeState.REMOVED
-    )
-    absent = f" ({nodes_of(down)} not responding)" if down else ""
-    last = "; it is the last voter" if len(observed.members) == 1 else ""
-    raise Refusal(
-        Reason.QUORUM,
-        f"{standing(observed, survey.up)}{last}; draining node {leaving} leaves "
-        f"{len(usable)} node{'s' if len(usable) != 1 else ''} for {replicas}{absent}: add a node first",
-        group=observed.group,
-        hint="run paramserver node add N=host:port",
-    )
 
 
 def _replaced_already(placement: Placement, survey: Survey, number: NodeId) -> Plan:

@@ -1,0 +1,103 @@
+"""Estimates the servers that a model needs (docs/operate/sizing.md). It contacts no cluster."""
+
+from __future__ import annotations
+
+import math
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server import defaults
+from paramserver.server.catalogue.bootstrap import DATA_REPLICAS, GROWTH_SERVERS, NODES_MAX, groups_for
+from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, WORKING_COPIES
+from paramserver.wire.spec import BLOCK_BYTES_MAX
+from paramserver.wire.tables.spec import TableSpec
+
+MIB = 1 << 20
+SLACK = 1.25
+"""For the allocator, and for snapshots that are being written."""
+LOG_BYTES = 52 * MIB
+"""The recent log entries that one replica keeps in memory."""
+HEADERS = 1.07
+SERVER_BYTES_PER_S = 1.6e9
+"""The gradients and weights that one server's CPU can exchange (docs/benchmarks/network.md)."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """`slots`: optimizer values per parameter. `keys`: distinct keys per table, rank and step."""
+
+    parameters: int = 0
+    slots: int = 2
+    tables: tuple[TableSpec, ...] = ()
+    ranks: int = 1
+    keys: int = 4096
+    link_bytes_per_s: float = 25e9 / 8
+
+    def pushed_bytes(self, ranks: int = 1) -> int:
+        """The size of the sum of that many ranks' gradients, if their keys differ."""
+        rows = sum(min(ranks * self.keys, table.max_rows) * (8 + 4 * table.dim) for table in self.tables)
+        return 4 * self.parameters + rows
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Estimate:
+    """Memory, disk and streams are those of the busiest server. `step_seconds` covers communication only."""
+
+    servers: int
+    groups: int
+    memory_bytes: int
+    disk_bytes: int
+    streams: int
+    step_bytes: int
+    step_seconds: float
+    limited_by: str
+
+
+def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
+    """For a balanced cluster. `groups` 0: as for a new cluster from the Helm chart."""
+    groups = groups or groups_for(servers, GROWTH_SERVERS)
+    replicas = min(DATA_REPLICAS, servers)
+    hosted, led = math.ceil(groups * replicas / servers), math.ceil(groups / servers)
+    # When a server fails, one of its neighbours may lead twice as many groups.
+    streams = workload.ranks * min(hosted, 2 * led)
+    weights = 4 * workload.parameters * hosted // groups
+    rows = sum(
+        table.memory_bytes(range(min(table.buckets, hosted * math.ceil(table.buckets / groups))))
+        for table in workload.tables
+    )
+    pushed, logged = workload.pushed_bytes() / groups, workload.pushed_bytes(workload.ranks) / groups
+    # Dense blocks are summed within a window. A leader holds the rows of all ranks until the last one arrives.
+    pushed_dense = 4 * workload.parameters / groups
+    sums = min(defaults.WINDOW_BYTES, streams * pushed_dense) + streams * (pushed - pushed_dense)
+    in_streams = streams * min(pushed, 2 * BLOCK_BYTES_MAX)
+    state = weights * (WORKING_COPIES + workload.slots) + rows
+    log = hosted * min(LOG_BYTES, 8 * state / hosted + 4 * logged)
+    stored = (weights * (2 + workload.slots) + rows) / hosted
+    log_files = max(defaults.SNAPSHOT_LOG_BYTES_MIN, stored, min(8 * stored, defaults.SNAPSHOT_LOG_BYTES_MAX))
+
+    exchanged = led * workload.ranks * pushed
+    seconds = {
+        "the workers' links": HEADERS * workload.pushed_bytes() / workload.link_bytes_per_s,
+        "the servers' links": HEADERS * (exchanged + led * (replicas - 1) * logged) / workload.link_bytes_per_s,
+        "the servers' CPUs": 2 * exchanged / SERVER_BYTES_PER_S,
+    }
+    limit = max(seconds, key=seconds.__getitem__)
+    return Estimate(
+        servers=servers,
+        groups=groups,
+        memory_bytes=round(PROCESS_BYTES + SLACK * state + log + sums + in_streams),
+        disk_bytes=round(hosted * (2 * stored + log_files) + 256 * MIB + 2 * defaults.SEGMENT_BYTES),
+        streams=streams,
+        step_bytes=2 * workload.ranks * workload.pushed_bytes(),
+        step_seconds=seconds[limit],
+        limited_by=limit,
+    )
+
+
+def smallest(workload: Workload, memory_bytes: float, step_seconds: float = math.inf, groups: int = 0) -> Estimate:
+    """The smallest cluster within both limits and the default stream limit, or else the largest possible one."""
+    streams_max = defaults.STREAMS_MAX * defaults.IDENTITY_PERCENT // 100
+    for servers in range(DATA_REPLICAS, NODES_MAX + 1):
+        found = estimate(workload, servers, groups)
+        if found.memory_bytes <= memory_bytes and found.step_seconds <= step_seconds and found.streams <= streams_max:
+            break
+    return found

@@ -1,0 +1,34 @@
+"""Finds the zones whose loss would stop a group."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from paramserver.admin import status
+from paramserver.admin.status import Answer
+
+
+def critical_zones(answers: Sequence[Answer]) -> dict[str, list[int]]:
+    """For each zone, the groups that have no majority without it. A cluster in a single zone has none."""
+    nodes = status.reached(answers)
+    zones = {node.node: node.zone for node in nodes}
+    leaders = status.leaders(answers)
+    found: dict[str, list[int]] = {}
+    for node in nodes if len(set(zones.values())) > 1 else ():
+        for state in node.groups:
+            voters = [member.node for member in state.members if member.role in ("voter", "incoming")]
+            if leaders.get(state.group) != node.node or len(voters) < 3:
+                continue
+            for zone, count in Counter(zones.get(voter, "") for voter in voters).items():
+                if zone and len(voters) - count <= len(voters) // 2:
+                    found.setdefault(zone, []).append(state.group)
+    return {zone: sorted(groups) for zone, groups in sorted(found.items())}
+
+
+def zone_warnings(answers: Sequence[Answer]) -> list[str]:
+    return [
+        f"the loss of zone {zone} would stop group{'s' * (len(groups) > 1)} {', '.join(map(str, groups))}; "
+        "paramserver rebalance separates the voters if there are three zones"
+        for zone, groups in critical_zones(answers).items()
+    ]

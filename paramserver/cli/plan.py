@@ -1,0 +1,118 @@
+"""`paramserver plan`: the servers, groups, memory and disk that a model needs."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from paramserver.cli import codes, flags
+from paramserver.cli.codes import CommandError
+from paramserver.cli.flags import Flag
+from paramserver.cli.load import size
+
+if TYPE_CHECKING:
+    from paramserver.wire.tables.spec import TableSpec
+
+DESCRIPTION = """\
+Estimate the servers, groups, memory and disk that a model needs. The figures are calculated, and no cluster is
+contacted. Counts may end in K, M or B. Exit with 1 if no cluster meets the limits."""
+EPILOG = """\
+examples:
+  paramserver plan --parameters 1B --optimizer adam --ranks 8 --link-gbit 100
+  paramserver plan --table 50Mx64:sgd --ranks 16 --memory-gb 32
+"""
+_SUFFIXES = {"K": 1e3, "M": 1e6, "B": 1e9}
+
+
+def count(text: str) -> int:
+    """`1500000`, `1.5e6` or `1.5M`"""
+    factor = _SUFFIXES.get(text[-1:].upper())
+    try:
+        value = float(text[:-1]) * factor if factor else float(text)
+    except ValueError:
+        value = 0.0
+    if not 1 <= value <= 2**36:
+        raise ValueError("expected a count from 1 to 68B, such as 125M or 1.5B")
+    return round(value)
+
+
+def optimizer_slots(text: str) -> int:
+    from paramserver.wire.optimizers import OPTIMIZERS
+
+    return len(OPTIMIZERS[flags.choice(*OPTIMIZERS)(text)].slots)
+
+
+def tables(text: str) -> tuple[TableSpec, ...]:
+    """`ROWSxDIM[:OPTIMIZER],...`"""
+    from paramserver.wire.tables.optimizers import ROW_OPTIMIZERS, row_optimizer
+    from paramserver.wire.tables.spec import described
+
+    found = []
+    for one in text.split(","):
+        shape, _, kind = one.partition(":")
+        rows, times, dim = shape.partition("x")
+        if not times:
+            raise ValueError("expected ROWSxDIM or ROWSxDIM:OPTIMIZER, such as 50Mx64:sgd")
+        optimizer = row_optimizer(flags.choice(*ROW_OPTIMIZERS)(kind or "adam"), {"learning_rate": 0.5})
+        found.append(described(count(dim), optimizer, max_rows=count(rows)))
+        if problems := found[-1].validate():
+            raise ValueError(str(problems[0]))
+    return tuple(found)
+
+
+FLAGS = (
+    Flag("--parameters", "the number of dense parameters", count, metavar="COUNT"),
+    Flag("--optimizer", "the optimizer of the dense parameters [adam]", optimizer_slots, metavar="NAME"),
+    Flag("--table", "an embedding table; repeat the flag for each one [with adam]", tables,
+         metavar="ROWSxDIM[:OPTIMIZER]", repeats=True),
+    Flag("--keys", "distinct keys per table, rank and step", count, 4096, "COUNT"),
+    Flag("--ranks", "the number of workers; a DDP or FSDP2 group counts as one", flags.integer(1, 1024), 1, "N"),
+    Flag("--link-gbit", "the rate of each machine's link, in Gbit/s", flags.number(0.001, 10_000), 25.0, "RATE"),
+    Flag("--memory-gb", "the memory of each server, in GB", flags.number(0.1, 100_000), 16.0, "GB"),
+    Flag("--step-seconds", "add servers until a step's communication takes at most this long",
+         flags.number(0.001, 86_400), metavar="SECONDS"),
+    Flag("--nodes", "evaluate this number of servers [the smallest that suffices]", flags.integer(1, 64), metavar="N"),
+    Flag("--groups", "the number of data groups [enough to grow to 12 servers]", flags.integer(1, 256), metavar="N"),
+    Flag("--json", "print one JSON object"),
+)  # fmt: skip
+
+
+def run(values: flags.Values, problems: list[str]) -> int:
+    if not problems and not values["parameters"] and not values["table"]:
+        problems.append("describe the model with --parameters, --table or both")
+    flags.raise_problems(problems, "plan")
+    from paramserver.admin import sizing
+
+    workload = sizing.Workload(
+        parameters=values["parameters"] or 0,
+        slots=optimizer_slots("adam") if values["optimizer"] is None else values["optimizer"],
+        tables=values["table"] or (),
+        ranks=values["ranks"],
+        keys=values["keys"],
+        link_bytes_per_s=values["link_gbit"] * 1e9 / 8,
+    )
+    memory, seconds, groups = values["memory_gb"] * 1e9, values["step_seconds"] or math.inf, values["groups"] or 0
+    if values["nodes"]:
+        found = sizing.estimate(workload, values["nodes"], groups)
+    else:
+        found = sizing.smallest(workload, memory, seconds, groups)
+    if values["json"]:
+        print(json.dumps(asdict(found)))
+    else:
+        print(f"servers  {found.servers}")
+        print(f"groups   {found.groups} (pass --groups {found.groups} when you create the cluster)")
+        print(f"memory   {size(found.memory_bytes)} per server")
+        print(f"disk     {size(found.disk_bytes)} per server")
+        print(f"streams  up to {found.streams:,} per server")
+        print(
+            f"step     {size(found.step_bytes)} in at least {found.step_seconds:.3g} s, limited by {found.limited_by}"
+        )
+    if found.memory_bytes > memory:
+        cause = f"{found.servers} servers need {size(found.memory_bytes)} each, but --memory-gb is {memory / 1e9:g}"
+        raise CommandError(cause, "use more or larger servers, or an optimizer with less state")
+    if found.step_seconds > seconds:
+        cause = f"with {found.servers} servers, a step takes {found.step_seconds:.3g} s, more than --step-seconds"
+        raise CommandError(cause, "make each machine one rank, compress gradients, or use DiLoCo")
+    return codes.OK

@@ -1,0 +1,104 @@
+"""The memory that models need in each group, and the check that a new model fits on every node.
+
+The figures follow from the specs, so a table counts as full and a model counts before its values arrive. The check is
+made before a model is proposed, from what the nodes report, so it is no part of the replicated state.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.server.catalogue.state import Model, ModelId, Shard
+from paramserver.wire.errors import Reason, Refusal
+from paramserver.wire.layout import FLOAT, Layout
+from paramserver.wire.spec import Mode, ModelSpec
+
+PROCESS_BYTES = 150 * 10**6
+"""The memory of a server without models."""
+WORKING_COPIES = 3
+"""The weights, the previous weights and a step's sum."""
+
+
+@dataclass(frozen=True, slots=True)
+class Footprint:
+    """The bytes of one replica of a model, by group."""
+
+    dense: Counter[GroupId]
+    tables: Counter[GroupId]
+
+
+def dense_copies(spec: ModelSpec) -> int:
+    """Float32 values per trained parameter, including the optimizer state."""
+    if spec.mode is Mode.PUBLISHED:
+        return 1
+    return WORKING_COPIES + max(len(optimizer.slots) for optimizer in (spec.optimizer, *spec.param_groups))
+
+
+def footprint(spec: ModelSpec, shards: tuple[Shard, ...]) -> Footprint:
+    layout, found = Layout(spec), Footprint(Counter(), Counter())
+    for part, shard in enumerate(shards):
+        found.dense[shard.group] = layout.elements_in(shard.numbers) * FLOAT.itemsize * dense_copies(spec)
+        found.tables[shard.group] = sum(table.memory_bytes(table.part(part, len(shards))) for table in spec.tables)
+    return found
+
+
+class Footprints:
+    """Caches the footprint of each model, because a cluster may have a thousand."""
+
+    def __init__(self) -> None:
+        self._known: dict[ModelId, tuple[ModelSpec, Footprint]] = {}
+
+    def total(self, models: Iterable[Model], *, replaced: ModelId = 0) -> Counter[GroupId]:
+        """The bytes of one replica of each group. The tables of model `replaced` are left out."""
+        known, self._known = self._known, {}
+        total: Counter[GroupId] = Counter()
+        for model in models:
+            if model.spec.mode is Mode.PUBLISHED and not model.holds_version:
+                continue  # Its versions are models of their own.
+            entry = known.get(model.model)
+            if entry is None or entry[0] is not model.spec:
+                entry = model.spec, footprint(model.spec, model.shards)
+            self._known[model.model] = entry
+            total.update(entry[1].dense)
+            total.update(entry[1].tables if model.model != replaced else ())
+        return total
+
+
+def check_memory(
+    spec: ModelSpec,
+    new: Footprint,
+    others: Mapping[GroupId, int],
+    hosted: Mapping[NodeId, Iterable[GroupId]],
+    capacities: Mapping[NodeId, int],
+) -> None:
+    """Raises `Refusal` if a node cannot hold the model in addition to `others`. A capacity of 0 is unknown."""
+    for node, capacity in sorted(capacities.items()):
+        dense, tables, taken = (
+            sum(sizes.get(group, 0) for group in hosted.get(node, ())) for sizes in (new.dense, new.tables, others)
+        )
+        if not dense + tables or not 0 < capacity < PROCESS_BYTES + taken + dense + tables:
+            continue
+        reserved = f", of which other models may take {gigabytes(taken)}" if taken else ""
+        sizes = f"{gigabytes(dense + tables)} on node {node}, which has {gigabytes(capacity)}{reserved}"
+        grow = "delete other models, add memory, or add nodes and run paramserver rebalance (see paramserver plan)"
+        if dense > tables:
+            message = (
+                f"model {spec.name!r} does not fit in memory: its {spec.parameters:,} parameters, at "
+                f"{FLOAT.itemsize * dense_copies(spec)} bytes each, need {sizes}"
+            )
+            raise Refusal(Reason.INVALID, message, field="tensors", hint=grow)
+        largest = max(spec.tables, key=lambda table: table.memory_bytes())
+        raise Refusal(
+            Reason.INVALID,
+            f"table {largest.name!r} with max_rows={largest.max_rows} does not fit in memory: when its tables are "
+            f"full, model {spec.name!r} needs {sizes}",
+            field="max_rows",
+            hint=f"lower max_rows or dim, use rowwise_adagrad, {grow}",
+        )
+
+
+def gigabytes(size: int) -> str:
+    return f"{size / 1e9:,.{1 if size >= 10**9 else 2}f} GB"

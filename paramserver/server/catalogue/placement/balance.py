@@ -1,0 +1,279 @@
+"""Chooses the nodes of each group's voters, and its preferred leader. All functions are pure.
+
+A rebalance proceeds in rounds, and a round changes each group at most once. Every round lowers the first of these
+quantities that it affects: surplus voters, voters on leaving nodes, missing voters, voters that share a zone, bytes
+above a node's memory, and the imbalance of bytes and then of leaders. Rounds therefore end, and an interrupted
+rebalance needs no stored plan. The changes of one round are safe in any order, because a round never counts on memory
+that it frees itself.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from itertools import combinations, permutations
+from typing import TypeAlias
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, CATALOGUE_VOTERS_MAX, DATA_REPLICAS
+
+GROUP_BYTES = 64 << 20
+"""Added to the weight of each data group, so that empty groups spread evenly too."""
+UNLIMITED = 1 << 62
+
+Voters: TypeAlias = tuple[NodeId, ...]
+"""The nodes of a group's voters. The first one is the preferred leader."""
+Layout: TypeAlias = Mapping[GroupId, Voters]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Host:
+    """A node. `room`: the bytes of state that it can hold. `leaving`: it must end up empty. `leads`: it may lead."""
+
+    zone: str = ""
+    room: int = UNLIMITED
+    up: bool = True
+    leaving: bool = False
+    leads: bool = True
+
+
+def rounds(
+    hosts: Mapping[NodeId, Host], layout: Layout, sizes: Mapping[GroupId, int], *, drain_only: bool = False
+) -> list[Layout]:
+    """The groups that each round changes, with their new voters. `sizes`: the bytes of one replica of each group."""
+    found: list[Layout] = []
+    while changes := Balance(hosts, layout, sizes).next_round(drain_only=drain_only):
+        found.append(changes)
+        layout = {**layout, **changes}
+    return found
+
+
+class Balance:
+    """The loads of the nodes while one round is planned."""
+
+    def __init__(self, hosts: Mapping[NodeId, Host], layout: Layout, sizes: Mapping[GroupId, int]) -> None:
+        self._hosts = hosts
+        self._layout = layout
+        self._sizes = {group: sizes.get(group, 0) for group in layout}
+        self._weights = {group: size + GROUP_BYTES if group else 0 for group, size in self._sizes.items()}
+        self._zones = {node: host.zone or f"#{node}" for node, host in hosts.items()}
+        self.targets = [node for node, host in sorted(hosts.items()) if host.up and not host.leaving]
+        """The nodes that can receive replicas."""
+        self.used: Counter[NodeId] = Counter()
+        """The bytes on each node, including those that leave in this round."""
+        self._kept: Counter[NodeId] = Counter()
+        self._load: Counter[NodeId] = Counter()
+        for group, voters in layout.items():
+            for node in voters:
+                self.count(group, 0, node)
+
+    # --- zones
+
+    def crowding(self, voters: Iterable[NodeId]) -> int:
+        """How many voters must change their zone before the group survives the loss of any one zone."""
+        zones = [self._zones[node] for node in voters]
+        return sum(max(0, zones.count(zone) - _per_zone(len(zones))) for zone in set(zones))
+
+    def can_spread(self, voters: int) -> bool:
+        """Whether the targets can hold that many voters without crowding."""
+        zones = Counter(self._zones[node] for node in self.targets)
+        return sum(min(nodes, _per_zone(voters)) for nodes in zones.values()) >= voters
+
+    # --- one group
+
+    def count(self, group: GroupId, source: NodeId, target: NodeId) -> None:
+        """Account for a move. `source` is 0 for an additional replica."""
+        self.used[target] += self._sizes[group]
+        for node, sign in ((source, -1), (target, 1)):
+            self._kept[node] += sign * self._sizes[group]
+            self._load[node] += sign * self._weights[group]
+
+    def fits(self, group: GroupId, node: NodeId) -> bool:
+        return not self._sizes[group] or self.used[node] + self._sizes[group] <= self._hosts[node].room
+
+    def best_move(self, group: GroupId, sources: Sequence[NodeId]) -> tuple[int, NodeId, NodeId] | None:
+        """The crowding afterwards, the source and the target of the best move that fits in memory, if there is one."""
+        voters = self._layout[group]
+        options = (
+            (self.crowding(_moved(voters, source, target)), self._load[target] - self._load[source], source, target)
+            for target in self.targets
+            if target not in voters and self.fits(group, target)
+            for source in sources
+        )
+        best = min(options, default=None)
+        return None if best is None else (best[0], best[2], best[3])
+
+    def shrunk(self, voters: Voters, *, leaving_first: bool = False) -> Voters:
+        """The three voters to keep. They leave the others in one change, because four voters in three zones would not
+        survive the loss of a zone."""
+
+        def faults(kept: Voters) -> tuple[int, ...]:
+            leaving = sum(self._hosts[node].leaving for node in kept)
+            down = sum(not self._hosts[node].up for node in kept)
+            return leaving * leaving_first, down, self.crowding(kept), leaving
+
+        return min(combinations(voters, DATA_REPLICAS), key=faults)
+
+    def size(self, group: GroupId, *, drain_only: bool) -> int:
+        """The number of voters that the group should have."""
+        present = len(self._layout[group])
+        staying = sum(not host.leaving for host in self._hosts.values())
+        if group != CATALOGUE_GROUP or len(self.targets) < DATA_REPLICAS:
+            return present if drain_only else max(present, min(DATA_REPLICAS, len(self.targets)))
+        zoned = self.can_spread(DATA_REPLICAS)
+        if drain_only:
+            too_many = present > DATA_REPLICAS and (present > staying or (zoned and not self.can_spread(present)))
+            return DATA_REPLICAS if too_many else present
+        # Voters are added one at a time, so each size on the way must survive the loss of a zone.
+        on_the_way = range(min(max(present, DATA_REPLICAS) + 1, CATALOGUE_VOTERS_MAX), CATALOGUE_VOTERS_MAX + 1)
+        five = all(map(self.can_spread, on_the_way)) if zoned else len(self.targets) >= CATALOGUE_VOTERS_MAX
+        return CATALOGUE_VOTERS_MAX if five else DATA_REPLICAS
+
+    def _change(self, group: GroupId, *, drain_only: bool) -> Voters:
+        voters, size = self._layout[group], self.size(group, drain_only=drain_only)
+        if len(voters) > size:
+            return self.shrunk(voters)
+        move = self._drain(group)
+        if move is None and not drain_only and not any(self._hosts[node].leaving for node in voters):
+            move = self._repair(group, size) or self._even_out(group)
+        if move is None:
+            return voters
+        self.count(group, *move)
+        return _moved(voters, *move)
+
+    def _drain(self, group: GroupId) -> tuple[NodeId, NodeId] | None:
+        voters = self._layout[group]
+        leaving = [node for node in voters if self._hosts[node].leaving]
+        # Dead voters go first, because the group is one failure closer to losing its quorum.
+        for sources in ([node for node in leaving if not self._hosts[node].up], leaving):
+            best = self.best_move(group, sources) if sources else None
+            if best is not None and (best[0] <= self.crowding(voters) or not self.can_spread(len(voters))):
+                return best[1:]
+        return None
+
+    def _repair(self, group: GroupId, size: int) -> tuple[NodeId, NodeId] | None:
+        """A move that separates voters, adds a missing one, or relieves a node whose memory is too small."""
+        voters = self._layout[group]
+        crowding = self.crowding(voters)
+        if crowding and (best := self.best_move(group, voters)) and best[0] < crowding:
+            return best[1:]
+        if len(voters) < size and (best := self.best_move(group, (0,))):
+            return best[1:]
+        full = [node for node in voters if self._sizes[group] and self._kept[node] > self._hosts[node].room]
+        if full and (best := self.best_move(group, full)) and best[0] <= crowding:
+            return best[1:]
+        return None
+
+    def _even_out(self, group: GroupId) -> tuple[NodeId, NodeId] | None:
+        voters, weight = self._layout[group], self._weights[group]
+        crowding = self.crowding(voters)
+        gaps = (
+            (self._load[target] - self._load[source], source, target)
+            for target in self.targets
+            if weight and target not in voters and self.fits(group, target)
+            for source in voters
+        )
+        for gap, source, target in sorted(gaps):
+            if -gap < weight * 5 // 4:  # A smaller gain is not worth copying the replica.
+                break
+            if self.crowding(_moved(voters, source, target)) <= crowding:
+                return source, target
+        return None
+
+    # --- all groups
+
+    def next_round(self, *, drain_only: bool) -> Layout:
+        """The groups to change next, with their new voters. Leaders are chosen when no replica is left to move."""
+        changes = {}
+        for group in sorted(self._layout, key=lambda group: (-self._weights[group], group)):
+            if (voters := self._change(group, drain_only=drain_only)) != self._layout[group]:
+                changes[group] = voters
+        return changes if changes or drain_only else self._relayed() or self._reordered()
+
+    def _relayed(self) -> Layout:
+        """Pairs of moves through a third node, for a busy node whose replicas the zones keep from an idle one."""
+        changes: dict[GroupId, Voters] = {}
+        held = {node: [group for group, on in self._layout.items() if group and node in on] for node in self.targets}
+
+        @cache
+        def movable(source: NodeId, target: NodeId) -> list[GroupId]:
+            return [
+                group
+                for group in held[source]
+                if target not in (voters := self._layout[group])
+                and self.crowding(_moved(voters, source, target)) <= self.crowding(voters)
+            ]
+
+        def first(source: NodeId, target: NodeId, other: GroupId = 0) -> GroupId:
+            free = (group for group in movable(source, target) if group not in changes and group != other)
+            return next((group for group in free if self.fits(group, target)), 0)
+
+        for busy, idle in permutations(self.targets, 2):
+            lightest = min((self._weights[group] for group in held[busy]), default=UNLIMITED)
+            if self._load[busy] - self._load[idle] < lightest * 5 // 4:
+                continue
+            for via in self.targets:
+                if via in (busy, idle) or not (one := first(busy, via)) or not (two := first(via, idle, one)):
+                    continue
+                sent, passed = self._weights[one], self._weights[two]
+                deltas = ((busy, -sent), (via, sent - passed), (idle, passed))
+                if sum(delta * (2 * self._load[node] + delta) for node, delta in deltas) < -(sent**2) // 2:
+                    for group, source, target in ((one, busy, via), (two, via, idle)):
+                        self.count(group, source, target)
+                        changes[group] = _moved(self._layout[group], source, target)
+                    break
+        return changes
+
+    def _reordered(self) -> Layout:
+        eligible = {
+            group: [node for node in voters if node in self.targets and self._hosts[node].leads] or [voters[0]]
+            for group, voters in sorted(self._layout.items())
+            if group != CATALOGUE_GROUP
+        }
+        leaders = {group: nodes[0] for group, nodes in eligible.items()}
+        while chain := self._better_leaders(leaders, eligible):
+            leaders |= chain
+        return {
+            group: (leader, *(node for node in self._layout[group] if node != leader))
+            for group, leader in leaders.items()
+            if leader != self._layout[group][0]
+        }
+
+    def _better_leaders(
+        self, leaders: Mapping[GroupId, NodeId], eligible: Mapping[GroupId, Sequence[NodeId]]
+    ) -> dict[GroupId, NodeId]:
+        """Transfers that lower the sum of the squared loads. A busy node often shares no group with an idle one, so
+        this searches for a chain in which each node passes one group on to the next."""
+        led: dict[NodeId, list[GroupId]] = {node: [] for node in self._hosts}
+        for group, node in leaders.items():
+            led[node].append(group)
+        load = {node: sum(self._weights[group] for group in groups) for node, groups in led.items()}
+        for start in sorted(load, key=lambda node: (-load[node], node)):
+            # Each entry: a node, the weight that it receives, the cost at the nodes before it, and the transfers.
+            queue: deque[tuple[NodeId, int, int, dict[GroupId, NodeId]]] = deque([(start, 0, 0, {})])
+            seen = {start}
+            while queue:
+                node, received, before, chain = queue.popleft()
+                for group in led[node]:
+                    weight = self._weights[group]
+                    cost = before + (load[node] + received - weight) ** 2 - load[node] ** 2
+                    for other in eligible[group]:
+                        if other == start or other in chain.values():
+                            continue
+                        if cost + (load[other] + weight) ** 2 - load[other] ** 2 < -(weight**2) // 4:
+                            return {**chain, group: other}
+                        if other not in seen:
+                            seen.add(other)
+                            queue.append((other, weight, cost, {**chain, group: other}))
+        return {}
+
+
+def _per_zone(voters: int) -> int:
+    """The most voters that one zone may hold."""
+    return max(1, (voters - 1) // 2)
+
+
+def _moved(voters: Voters, source: NodeId, target: NodeId) -> Voters:
+    return tuple(target if node == source else node for node in voters) if source else (*voters, target)

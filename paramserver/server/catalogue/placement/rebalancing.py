@@ -1,0 +1,226 @@
+"""Plans the next round of a rebalance, or of a drain of several nodes, or rejects it.
+
+The caller repeats its request until the plan is `settled`. Each request simulates all remaining rounds first, so a
+rebalance that cannot finish changes nothing. All functions are pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import lru_cache
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
+from paramserver.server.catalogue.models.footprint import gigabytes
+from paramserver.server.catalogue.placement import planning
+from paramserver.server.catalogue.placement.balance import Balance, Host, Layout, Voters, rounds
+from paramserver.server.catalogue.placement.observations import Survey
+from paramserver.server.catalogue.placement.planning import Plan, Progress, Transfer, listed, nodes_of
+from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
+from paramserver.server.catalogue.state import NodeState
+from paramserver.wire.errors import Reason, Refusal
+
+
+@dataclass(frozen=True, slots=True)
+class Rebalance:
+    """`drain`: the nodes to empty. `drain_only`: move nothing but the replicas of draining nodes."""
+
+    drain: tuple[NodeId, ...] = ()
+    drain_only: bool = False
+    allow_shared_zones: bool = False
+
+
+def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: bool = False) -> Plan:
+    """The next round. For a dry run, `steps` describes all rounds. Raises `Refusal`."""
+    draining = [planning.known_node(placement, number) for number in dict.fromkeys(request.drain)]
+    marked = tuple(
+        replace(node, state=NodeState.DRAINING)
+        for node in draining
+        if node.state not in (NodeState.DRAINING, NodeState.REMOVED)
+    )
+    hosts = planning.hosts_of(placement, survey, request.drain)
+    _check_nodes(placement, survey, hosts, request)
+    cancel = tuple(
+        move.group for move in placement.moves.values() if hosts[move.to_node].leaving and not move.cancelled
+    )
+    layout = planning.layout_of(placement, survey, cancel)
+    ahead = _rounds(tuple(hosts.items()), tuple(layout.items()), tuple(survey.reserved.items()), request.drain_only)
+    layouts = [layout]
+    for changes in ahead:
+        layouts.append({**layouts[-1], **changes})
+    warnings = _check_result(survey, hosts, layouts[-1], request)
+    changed = sorted({group for changes in ahead for group in changes})
+    arithmetic = tuple(planning.change_possible(survey.groups[group], survey.up) for group in changed)
+    steps_by_round = [
+        [_step(group, before[group], voters) for group, voters in sorted(changes.items())]
+        for before, changes in zip(layouts, ahead, strict=False)
+    ]
+    copies = [
+        sum(not set(voters) <= set(before[group]) for group, voters in changes.items())
+        for before, changes in zip(layouts, ahead, strict=False)
+    ]
+
+    steps = [f"record that node {node.node} receives no replicas" for node in marked]
+    steps += [f"group {group}: cancel its move to a draining node" for group in cancel]
+    waiting = _waiting(placement, survey)
+    now = Plan() if waiting else _round(placement, survey, ahead[0] if ahead else {})
+    if not waiting and not request.drain_only and not any(copies) and len(ahead) <= 1:
+        now = replace(now, transfers=_transfers(survey, hosts, layouts[-1]))
+    steps += [f"group {one.group}: delete its former replica on node {one.node}" for one in now.strays]
+    steps += [step for some in steps_by_round[: None if dry_run else int(not waiting)] for step in some]
+    steps += [
+        f"group {one.group}: transfer leadership to node {one.to_node}"
+        for one in now.transfers
+        if one.group not in changed
+    ]
+    moves = now.reshape.moves if now.reshape is not None else ()
+    why = "drain" if request.drain_only else "rebalance"
+    progress = Progress(
+        settled=not steps and not waiting,
+        moves_left=sum(copies) - (0 if dry_run else len(moves)),
+        waiting=waiting,
+        outcome=(*_outcome(survey, hosts, layouts[-1], led=not request.drain_only), *warnings),
+    )
+    reshape = Reshape(why, marked, moves, cancel) if marked or moves or cancel else None
+    return replace(now, reshape=reshape, steps=tuple(steps), arithmetic=arithmetic, progress=progress)
+
+
+@lru_cache(maxsize=1)
+def _rounds(
+    hosts: tuple[tuple[NodeId, Host], ...],
+    layout: tuple[tuple[GroupId, Voters], ...],
+    sizes: tuple[tuple[GroupId, int], ...],
+    drain_only: bool,
+) -> list[Layout]:
+    """Cached, because the caller polls during a round, and the largest cluster takes half a second to plan."""
+    return rounds(dict(hosts), dict(layout), dict(sizes), drain_only=drain_only)
+
+
+def _check_nodes(placement: Placement, survey: Survey, hosts: Mapping[NodeId, Host], request: Rebalance) -> None:
+    if survey.older:
+        raise Refusal(
+            Reason.CONFLICT,
+            f"the server on {nodes_of(sorted(survey.older))} is an older version, which cannot rebalance",
+            hint="upgrade all servers first; until then, use paramserver group move or drain one node at a time",
+        )
+    awaited = {move.to_node for move in placement.moves.values() if not move.cancelled}
+    down = [
+        node
+        for node, host in sorted(hosts.items())
+        if not host.up and not host.leaving and (node in awaited or not request.drain_only)
+    ]
+    if down:
+        raise Refusal(
+            Reason.QUORUM,
+            f"{nodes_of(down)} {'do' if len(down) > 1 else 'does'} not respond, so the replicas cannot be placed",
+            hint=f"start the server and repeat the command, or continue without it: paramserver rebalance --drain "
+            f"{','.join(map(str, down))}",
+        )
+
+
+def _check_result(survey: Survey, hosts: Mapping[NodeId, Host], final: Layout, request: Rebalance) -> list[str]:
+    """Raises `Refusal` if the last round leaves something undone. Returns warnings."""
+    balance = Balance(hosts, final, survey.reserved)
+    targets = balance.targets
+    for group, voters in sorted(final.items()):
+        stuck = [node for node in voters if hosts[node].leaving]
+        if stuck and len(targets) < len(voters):
+            raise Refusal(
+                Reason.QUORUM,
+                f"group {group} has {len(voters)} replicas, but the drain leaves only {len(targets)} running "
+                f"node{'s' * (len(targets) != 1)}: add a node first",
+                group=group,
+                hint="run paramserver node add N=host:port, or drain fewer nodes",
+            )
+        if stuck or len(voters) < balance.size(group, drain_only=request.drain_only):
+            raise planning.no_room(survey, balance.used, group, [node for node in targets if node not in voters])
+    crowded = [group for group, voters in sorted(final.items()) if len(voters) > 2 and balance.crowding(voters)]
+    if not request.drain_only:
+        for node in targets:
+            if balance.used[node] > hosts[node].room:
+                raise Refusal(
+                    Reason.CONFLICT,
+                    f"too little memory: node {node} has {gigabytes(survey.memory[node])}, its replicas need "
+                    f"{gigabytes(balance.used[node])}, and no other node has room for them",
+                    hint=planning.MORE_MEMORY,
+                )
+        if crowded and not request.allow_shared_zones:
+            zones = sorted({hosts[node].zone or f"none (node {node})" for node in targets})
+            cause = (
+                f"too little memory in the other zones to separate the voters of group {crowded[0]}"
+                if balance.can_spread(DATA_REPLICAS)
+                else f"too few zones: a group needs {DATA_REPLICAS} to survive the loss of one, but the nodes have "
+                f"{len(zones)} ({', '.join(zones)})"
+            )
+            raise Refusal(Reason.CONFLICT, cause, hint="add a node in another zone, or pass --allow-shared-zones")
+    return [f"warning: the loss of one zone would stop group{'s' * (len(crowded) > 1)} {listed(crowded)}"] * bool(
+        crowded
+    )
+
+
+def _waiting(placement: Placement, survey: Survey) -> str:
+    """Why the next round cannot start yet; empty if it can."""
+    if placement.moves:
+        begun_by = ", ".join(sorted({move.why for move in placement.moves.values()}))
+        return f"moves are in progress ({begun_by})"
+    if any(one.node in survey.up for one in placement.leftovers):
+        return "replicas that have moved are being deleted"
+    changing = [group for group, one in sorted(survey.groups.items()) if not one.serving or not one.settled]
+    return f"group {changing[0]} is electing a leader or changing its members" if changing else ""
+
+
+def _round(placement: Placement, survey: Survey, changes: Layout) -> Plan:
+    strays = tuple(
+        Leftover(group, replica, node, placement.nodes[node].node_uuid)
+        for (group, node), replica in sorted(survey.replicas.items())
+        if replica not in survey.groups[group].members and replica < survey.groups[group].next_replica
+    )
+    moves, regroups = [], []
+    for group, voters in sorted(changes.items()):
+        observed = survey.groups[group]
+        before = observed.voter_nodes()
+        target = next((node for node in voters if node not in before), 0)
+        source = next((node for node in before if node not in voters), 0)
+        if not target:
+            regroups.append(planning.regroup(observed, voters))
+        elif source:
+            uuid = placement.nodes[source].node_uuid
+            moves.append(WantedMove(group, target, observed.at(source)[0], source, uuid, observed.next_replica))
+        else:
+            moves.append(WantedMove(group, target, replica_min=observed.next_replica))
+    return Plan(Reshape("", (), tuple(moves)), regroups=tuple(regroups), strays=strays)
+
+
+def _transfers(survey: Survey, hosts: Mapping[NodeId, Host], final: Layout) -> tuple[Transfer, ...]:
+    return tuple(
+        Transfer(group, survey.groups[group].at(first)[0], first)
+        for group, (first, *_) in sorted(final.items())
+        if group != CATALOGUE_GROUP and hosts[first].leads and survey.groups[group].leader_node != first
+    )
+
+
+def _step(group: GroupId, before: Voters, after: Voters) -> str:
+    added, removed = [node for node in after if node not in before], [node for node in before if node not in after]
+    if added and removed:
+        return f"group {group}: move its replica from node {removed[0]} to node {added[0]}"
+    if added:
+        return f"group {group}: add a replica on node {added[0]}"
+    if removed:
+        return f"group {group}: remove its replica{'s' * (len(removed) > 1)} on {nodes_of(removed)}"
+    return f"group {group}: make node {after[0]} its preferred leader"
+
+
+def _outcome(survey: Survey, hosts: Mapping[NodeId, Host], final: Layout, *, led: bool) -> list[str]:
+    lines = []
+    for node, host in sorted(hosts.items()):
+        held = [group for group, voters in final.items() if group != CATALOGUE_GROUP and node in voters]
+        if host.leaving and not host.up:
+            continue
+        size = gigabytes(sum(survey.reserved.get(group, 0) for group in held))
+        capacity = f" of {gigabytes(survey.memory[node])}" if survey.memory.get(node) else ""
+        leads = f", leads {sum(final[group][0] == node for group in held)}" * led
+        zone = f" (zone {host.zone})" if host.zone else ""
+        lines.append(f"node {node}{zone}: holds {len(held)} data groups{leads}, needs {size}{capacity}")
+    return lines

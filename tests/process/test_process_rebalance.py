@@ -1,0 +1,113 @@
+"""Real servers grow and shrink with one command, return memory, and stay within the estimate of `paramserver plan`."""
+
+import shutil
+import tarfile
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.admin import sizing
+from paramserver.admin.requests import Admin
+from paramserver.errors import InvalidArgument
+from paramserver.lab import usage
+from paramserver.lab.cluster import Cluster
+from paramserver.lab.processes import Child
+from tests.process.test_process_membership import do, homes
+from tests.process.training import CALM, PATIENT_S, Training
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def members(cluster):
+    return Admin(cluster.running_endpoints.split(","), timeout_s=PATIENT_S).members()
+
+
+def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path):
+    zones = dict(enumerate("aabcc", 1))
+    with Cluster(5, folder=tmp_path, options=replace(CALM, zones=zones, flags=(*CALM.flags, "--groups=3"))) as cluster:
+        training = Training(cluster, 60, gated=True)
+        training.until(3)
+        cluster.wait_for(lambda: "loss of zone a would stop group 1" in cluster.command("health").stdout, "a warning")
+        with training.going():
+            do(cluster, "rebalance")
+        assert all({zones[node] for node in nodes} == set("abc") for nodes in homes(cluster).values())
+        assert "zone" not in cluster.command("health").stdout
+        with training.going():
+            do(cluster, "rebalance", "--drain", "1,5")
+        assert homes(cluster) == {group: {2, 3, 4} for group in range(4)}
+        assert sorted(group.members[0].node for group in members(cluster).groups[1:]) == [2, 3, 4]
+        do(cluster, "node", "remove", "1", "5")
+        training.finish()
+
+
+def peak_bytes(pid):
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return 1024 * int(next(line for line in lines if line.startswith("VmHWM")).split()[1])
+
+
+@pytest.mark.usefixtures("no_forks")
+def test_memory_is_estimated_checked_and_returned(tmp_path):
+    ones = {"w": np.ones(12_000_000, np.float32)}
+    estimate = sizing.estimate(sizing.Workload(parameters=len(ones["w"])), servers=3, groups=3)
+    with (
+        Cluster(folder=tmp_path, options=CALM) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
+    ):
+        pid = cluster.servers[3].pid
+        empty = usage.resident_bytes(pid)
+        with client.model("m", ones, optimizer=paramserver.adamw(1e-3), rank=0, initial=ones) as model:
+            for _ in model.steps(3):
+                model.push(ones).result()
+        assert (
+            0.4 * estimate.memory_bytes
+            < max(peak_bytes(one.pid) for one in cluster.servers.values())
+            < estimate.memory_bytes
+        )
+        with pytest.raises(InvalidArgument, match="does not fit in memory"):
+            client.model("huge", {"w": (2**36,)}, optimizer=paramserver.adamw(1e-3), initial=pytest.fail)
+        full = usage.resident_bytes(pid)
+        do(cluster, "node", "add", f"4={cluster.join(4)}")
+        do(cluster, "node", "drain", "3")
+        cluster.wait_for(lambda: usage.resident_bytes(pid) < (empty + full) / 2, "memory to be returned", PATIENT_S)
+
+
+def start(cluster, node, *flags, environment=None):
+    old = cluster.servers[node]
+    cluster.servers[node] = Child(old.name, [*old.command, *flags], old.log, environment=environment)
+    cluster.start_server(node, wait=False)
+
+
+@pytest.mark.usefixtures("no_forks")
+def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
+    with Cluster(1, folder=tmp_path / "new", options=replace(CALM, flags=(*CALM.flags, "--grow-to=5"))) as cluster:
+        cluster.terminate(1)
+        start(cluster, 1, "--grow-to=7")
+        cluster.await_ready([1])
+        assert len(cluster.status(1, timeout_s=PATIENT_S).groups) == 1 + 5
+    with Cluster(2, folder=tmp_path / "old", options=CALM) as cluster:
+        identity = cluster.status(1, timeout_s=PATIENT_S).cluster
+        cluster.terminate_all()
+        shutil.rmtree(cluster.data_folder(2))
+        for node in (1, 2):
+            start(cluster, node, "--grow-to=12")
+        cluster.wait_for(lambda: "waiting to be admitted" in cluster.servers[2].output(), "node 2", PATIENT_S)
+        assert [cluster.status(node, timeout_s=PATIENT_S).cluster for node in (1, 2)] == [identity] * 2
+
+
+def test_a_server_of_the_previous_release_is_named(tmp_path):
+    with tarfile.open(Path(__file__).parents[1] / "compat/release-652e0370.tar.xz") as stored:
+        stored.extractall(tmp_path / "release", filter="data")
+    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    with Cluster(2, folder=tmp_path / "cluster", options=replace(CALM, environment=older)) as cluster:
+        cluster.terminate(2)
+        start(cluster, 2)
+        cluster.await_ready([2])
+        for leader in ("1", "2"):
+            transfer = partial(cluster.command, "group", "transfer", "0", "--to", leader)
+            cluster.wait_for(lambda transfer=transfer: not transfer().returncode, "a transfer", PATIENT_S)
+            done = cluster.command("rebalance")
+            assert (done.returncode, "is an older version, which cannot rebalance" in done.stderr) == (3, True), done

@@ -1,0 +1,18 @@
+"""Shifted tables give the reference run's rows through faults, snapshots and growth."""
+
+from dataclasses import replace
+
+import pytest
+
+from paramserver.lab.simulation import tables
+from paramserver.server.catalogue.models import lifecycle
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
+def test_shifted_tables_are_trained_exactly(seed, monkeypatch):
+    draw = tables.draw_tables
+    monkeypatch.setattr(lifecycle, "even_shifts", lambda spec, parts: [1, 2])
+    monkeypatch.setattr(
+        tables, "draw_tables", lambda source: tuple(replace(one, shift=at) for at, one in enumerate(draw(source), 1))
+    )
+    tables.run_tables_case(tables.draw_tables_case(seed, nodes=3)).raise_if_failed()

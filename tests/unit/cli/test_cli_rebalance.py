@@ -1,0 +1,96 @@
+"""`paramserver rebalance`, `node drain` of several nodes, and `paramserver plan`."""
+
+import json
+
+import pytest
+
+from paramserver.admin.requests import PlannedChange, Refused, Round, Unreachable
+from paramserver.cli import changes, codes, entry, rebalance
+from tests.unit.cli.scripted_admin import ScriptedAdmin
+
+NOTHING = PlannedChange((), (), ())
+MOVES = Round(PlannedChange(("group 1: move",), (), (7,)), moves_left=2)
+SETTLED = Round(NOTHING, settled=True, outcome=("node 1: holds 1",))
+SILENT = Refused("node 5 does not respond", "start it", code="FAILED_PRECONDITION", reason="QUORUM")
+
+
+@pytest.fixture
+def run(monkeypatch, capsys):
+    def run(words, *rounds):
+        admin, left = ScriptedAdmin(), list(rounds)
+
+        def next_round(wanted, dry_run=False):
+            admin.changes.append((wanted, dry_run))
+            one = left.pop(0) if len(left) > 1 else left[0]
+            if isinstance(one, BaseException):
+                raise one
+            return one
+
+        admin.rebalance = next_round
+        monkeypatch.setattr(changes, "admin_of", lambda values: admin)
+        monkeypatch.setattr(rebalance, "POLL_S", 0.001)
+        code = entry.run([*words.split(), "--servers", "h:1"])
+        return code, *capsys.readouterr(), [request for request, _ in admin.changes]
+
+    return run
+
+
+def test_rounds_are_repeated_through_outages_until_settled(run):
+    busy = Round(NOTHING, waiting="moves are in progress (rebalance)")
+    code, out, err, asked = run("rebalance --json --drain 4-6,9", busy, MOVES, SILENT, Unreachable("away"), SETTLED)
+    assert (code, list(asked[0].drain), len(asked)) == (codes.OK, [4, 5, 6, 9], 5)
+    assert json.loads(out).items() >= {"steps": ["group 1: move"], "moves": [7], "done": True}.items()
+    for line in ("another or an earlier command", "moves left: 2", "waiting: node 5 does not", "node 1: holds 1"):
+        assert line in err
+
+
+@pytest.mark.parametrize(
+    ("last", "expected", "words"),
+    [
+        (MOVES, codes.LATER, "repeat the command"),
+        (KeyboardInterrupt(), codes.INTERRUPTED, "repeat the command"),
+        (SILENT, codes.REFUSED, "node 5 does not respond"),
+        (Unreachable("away"), codes.UNREACHABLE, "away"),
+    ],
+)
+def test_an_unfinished_rebalance_reports_what_to_do(run, last, expected, words):
+    code, _, err, _ = run("rebalance --timeout 0.1", last)
+    assert (code, words in err) == (expected, True)
+
+
+def test_several_nodes_are_drained_in_rounds_and_undone_together(run):
+    *_, (asked,) = run("node drain 4 5,6 --dry-run", MOVES)
+    assert (list(asked.drain), asked.drain_only) == ([4, 5, 6], True)
+    *_, asked = run("node drain 4-5 --undo")
+    assert [(one.drain.node, one.drain.undo) for one in asked] == [(4, True), (5, True)]
+
+
+@pytest.mark.parametrize("words", ["node drain 4 5 --no-wait", "node drain 6-4", "rebalance --drain 1-60000"])
+def test_invalid_nodes_are_rejected(run, words):
+    code, _, _, asked = run(words)
+    assert (code, asked) == (codes.USAGE, [])
+
+
+def planned(capsys, words, code=codes.OK):
+    assert entry.run(["plan", "--json", *words.split()]) == code
+    return json.loads(capsys.readouterr().out)
+
+
+def test_plan_chooses_the_fewest_servers_that_meet_the_limits(capsys):
+    found = planned(capsys, "--parameters 1B --ranks 8")
+    assert found["groups"] % found["servers"] == 0
+    assert 3 * 20e9 / found["servers"] < found["memory_bytes"] <= 16e9
+    planned(capsys, f"--parameters 1B --ranks 8 --nodes {found['servers'] - 1}", codes.CHECK_FAILED)
+    faster = planned(capsys, "--parameters 1B --ranks 8 --step-seconds 3")
+    assert faster["step_seconds"] <= 3 < found["step_seconds"]
+    assert planned(capsys, "--parameters 1B --optimizer sgd")["servers"] < found["servers"]
+    assert planned(capsys, "--table 50Mx64:adagrad --table 1Kx8:ftrl --memory-gb 64")["servers"] == 3
+    assert planned(capsys, "--parameters 2.5B --ranks 1000 --step-seconds 1", codes.CHECK_FAILED)["servers"] == 64
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["", "--parameters nan", "--parameters 0", "--table 5M", "--table 2Bx8", "--table 5x8:lamb", "--optimizer lamb"],
+)
+def test_plan_rejects_invalid_models(words):
+    assert entry.run(["plan", *words.split()]) == codes.USAGE
