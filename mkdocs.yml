@@ -130,6 +130,7 @@ nav:
           - guide/serving.md
           - guide/export.md
   - Operations:
+      - operate/sizing.md
       - operate/start.md
       - operate/deploy.md
       - operate/security.md

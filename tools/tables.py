@@ -26,6 +26,7 @@ from benchmarks.modes import report as modes
 from benchmarks.network import report as network
 from benchmarks.pushpull import report as push_pull
 from benchmarks.recipe import report as recipe
+from benchmarks.scale._report import resizing
 from benchmarks.tables import report as embedding_tables
 from tests.mutations import catalogue
 
@@ -43,6 +44,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "recovery": lambda: recovery.table(stored("recovery")),
     "tables-speed": lambda: embedding_tables.speed(stored("tables")),
     "tables-scale": lambda: embedding_tables.scale(stored("tables")),
+    "scale-resize": lambda: resizing(stored("scale")),
     "commit": lambda: commits.table(stored("commit")),
     "protocols": lambda: protocols.table(stored("protocols")),
     "push-pull": lambda: push_pull.table(stored("push_pull-lanes")),

@@ -1,0 +1,37 @@
+"""The table of measurements in docs/operate/sizing.md."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from benchmarks.common.markdown import grid, sourced
+
+
+def resizing(result: dict[str, Any]) -> str:
+    resize, zones, rows = result["resize"], result["zones"], result["rows"]
+    stages = [resize[stage] for stage in ("before", "grown", "after")]
+    changes = [resize[change] for change in ("growing", "shrinking")]
+    table = grid(
+        (f"A {resize['model_mb']} MB AdamW model, 12 groups", "3 servers", f"{resize['servers']} servers", "3 again"),
+        [
+            ("State of the busiest server, MB", *(round(one["state_mb"]) for one in stages)),
+            ("The busiest server's share of gradients", *(f"{one['share_of_gradients']:.0%}" for one in stages)),
+            ("Resident memory of node 1, MB", *(one["node_1_resident_mb"] for one in stages)),
+            ("Median step, s", *(one["median_step_s"] for one in stages)),
+            ("Moves of the one rebalance", None, *(one["moves"] for one in changes)),
+            ("Its duration, s", None, *(one["seconds"] for one in changes)),
+            ("Longest step during it, s", None, *(one["longest_step_s"] for one in changes)),
+        ],
+    )
+    ratio, before, after = resize["busiest_ratio"], rows["before"], rows["after_kill"]
+    text = f"""
+- **Resizing** (one run, all servers on one machine). The busiest server's state falls to {ratio["state_mb"]:.2f} times,
+  and its gradient traffic to {ratio["share_of_gradients"]:.2f} times.
+  After {resize["steps"]} steps, the weights are {"" if resize["bit_identical"] else "NOT "}bit-identical.
+- **Zones** (simulated). One of three zones was lost during each of {zones["zones_lost"]} rebalances between three
+  and six nodes. Training stopped or went wrong in {len(zones["failures"])} of them.
+- **Rows** (one run{", with `--quick`" * rows["quick"]}). Six servers trained {rows["rows_stored"]:,} rows of 8 values,
+  at a median of {before["median_step_s"]} s per step of 100,000 keys. After a leader was killed, the longest step took
+  {after["longest_step_s"]} s, and the rows were {"" if rows["exact"] else "NOT "}exact.
+  The busiest server used {rows["resident_mb"]:,} MB, and `plan` estimated {rows["planned_mb"]:,} MB."""
+    return sourced([*table, text], result)
