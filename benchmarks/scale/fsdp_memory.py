@@ -4,6 +4,9 @@ Four processes train a model of 1 GB, made of 4 MB layers, on the CPU with gloo.
 figure is each process's peak resident size (VmHWM), minus that of the same process with PyTorch's own SGD, in float32
 copies of the model. It covers creating the model and two clipped steps or DiLoCo rounds. With steps, the first process
 then saves a checkpoint and loads it.
+
+In all runs, glibc returns freed tensors to the system at once (MALLOC_MMAP_THRESHOLD_). By default it keeps several
+gigabytes of them, and PyTorch alone then varies by more than one model between equal processes.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ def _peaks(kind: str, model_mb: int) -> list[dict[str, int]]:
     with Cluster(1, options=ServerOptions(flags=FLAGS)) as cluster:
         work = {"kind": kind, "model_mb": model_mb, "servers": cluster.endpoints, "directory": str(cluster.folder)}
         command = [interpreter("torch"), "-m", "benchmarks.scale._fsdp_process", json.dumps(work), str(PROCESSES)]
-        variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+        variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "MALLOC_MMAP_THRESHOLD_": str(128 << 10)}
         children = [cluster.start_child(f"process {at}", [*command, str(at)], variables) for at in range(PROCESSES)]
         lines = [child.await_line("peaks ", WAIT_S) for child in children]
     return [json.loads(line.removeprefix("peaks ")) for line in lines]
