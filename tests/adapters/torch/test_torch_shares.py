@@ -132,7 +132,8 @@ def test_steps_match_a_single_process(processes, run, kind, options):
 def train_rounds(kind="single", dtype="float32", before_step=lambda *_: None, **options):
     net = make(kind, dist.group.WORLD, dtype)
     inner = torch.optim.SGD(net.parameters(), lr=0.125)
-    with DiLoCo(net, inner, sync_every=2, **COMMON, **options) as diloco:
+    patient = mock.patch("paramserver.worker.local_steps.run.PATIENCE_S", 60)  # an overdue exchange has another result
+    with patient, DiLoCo(net, inner, sync_every=2, **COMMON, **options) as diloco:
         for step in diloco.steps(rounds=3):
             set_gradients(net, step)
             before_step(step, diloco)
