@@ -175,8 +175,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             DeadlineExceeded: the step is not complete yet. The error says what it waits for.
         """
         participant, loss, scaling = self._participant, None, None
-        if self._ignores_position():
-            participant.check_run(RunIdentity.check_unaware)
+        if not participant.started:  # in every process of a group, although only some may have read `model`
+            participant.check_run(lambda run: run.check_unaware() if self._ignores_position() else None)
         try:
             if closure is not None and not participant.waiting:
                 with torch.enable_grad():
@@ -194,7 +194,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _ignores_position(self) -> bool:
         """Whether the script begins to train without `track`, and without having looked at `model`."""
-        if self._participant.started or self._participant.tracker is not None or "model" in vars(self):
+        if self._participant.tracker is not None or "model" in vars(self):
             return False
         return self._stock is None or "initial_lr" not in self.param_groups[0]  # resuming a schedule is rejected anyway
 
