@@ -72,13 +72,7 @@ def measure(model_mb: int, kills: int, steps: int, backup: Path) -> dict[str, An
         usual, recoveries = [], []
         for _ in range(kills):
             usual += [step() for _ in range(steps)]
-            recovery = kill_all(cluster)
-            began_s = time.monotonic()
-            for node in cluster.servers:
-                cluster.start_server(node, wait=False)
-            model.pull(out=weights)
-            recovery["recovery_s"] = time.monotonic() - began_s
-            recovery["recovery_cpu_s"] = usage.cpu_s(server.pid for server in cluster.servers.values())
+            recovery = recover(cluster, model, weights)
             recovery["first_step_s"] = step()
             recoveries.append({name: round(value, 3) for name, value in recovery.items()})
         with ThreadPoolExecutor(1) as thread:
@@ -100,6 +94,18 @@ def measure(model_mb: int, kills: int, steps: int, backup: Path) -> dict[str, An
         "backup_steps": len(during),
         "restore_s": round(restore_s, 2),
     }
+
+
+def recover(cluster: Cluster, model: paramserver.Model, weights: paramserver.Tensors) -> dict[str, float]:
+    """Kill and restart the servers, and time how long it takes until the worker has pulled the model."""
+    found = kill_all(cluster)
+    began_s = time.monotonic()
+    for node in cluster.servers:
+        cluster.start_server(node, wait=False)
+    model.pull(out=weights)
+    found["recovery_s"] = time.monotonic() - began_s
+    found["recovery_cpu_s"] = usage.cpu_s(server.pid for server in cluster.servers.values())
+    return found
 
 
 def kill_all(cluster: Cluster) -> dict[str, float]:

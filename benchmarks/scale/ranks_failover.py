@@ -26,7 +26,10 @@ def pairwise_sum(rows: Flat) -> Flat:
 
 
 def measure(quick: bool) -> dict[str, Any]:
-    ranks, steps = (70, 3) if quick else (1024, 20)
+    return run(70, 3) if quick else run(1024, 20)
+
+
+def run(ranks: int, steps: int) -> dict[str, Any]:
     identical, clipped, durations = True, 0, []
     with _ranks.cluster_of(3) as cluster, paramserver.connect(cluster.endpoints, timeout=_ranks.TIMEOUT_S) as client:
         reference = _ranks.open_model(client, "reference", BLOCKS, 1, 0)
