@@ -182,6 +182,8 @@ def _create(options: Any, _: Any) -> ServerGroup:
     exchange = _exchanges.setdefault((launch, rank), Exchange(launch, rank, size))
     default = options.timeout == dist.constants.default_pg_timeout
     exchange.timeout = RESTART_TIMEOUT_S if default else options.timeout / timedelta(seconds=1)
+    if _observe not in model_steps.observers:
+        model_steps.observers.append(_observe)
     return ServerGroup(rank, size, exchange)
 
 
@@ -204,4 +206,3 @@ def register() -> None:
 
     dist.distributed_c10d.rendezvous = meet
     dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
-    model_steps.observers.append(_observe)
