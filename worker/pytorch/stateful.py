@@ -17,6 +17,7 @@ from paramserver.worker.pytorch.loader_workers import reporting_workers
 from paramserver.worker.pytorch.random_state import random_state as random_state
 from paramserver.worker.pytorch.random_state import random_state_kept
 from paramserver.worker.pytorch.random_state import set_random_state as set_random_state
+from paramserver.worker.pytorch.running_totals import RunningTotals
 
 log = logging.getLogger("paramserver")
 
@@ -77,6 +78,9 @@ class TrackedLoader(Tracked):
         self._fetches = 0
         """The batches that this process has fetched since `count_batches`."""
         self._counts: list[int] = []
+        self._skipped = 0
+        """The batches of the current pass that were fetched before a restart."""
+        self._totals: RunningTotals | None = None
         self._kind = kind = type(loader)
 
         def iterate(_: Any) -> Iterator[Any]:
@@ -96,9 +100,14 @@ class TrackedLoader(Tracked):
             raise FailedPrecondition(f"iter({self.name}) was called before track()", "call track() first")
 
     def next(self, iterator: Iterator[Any]) -> Any:
+        if self._skipped and self._totals is None:
+            self._totals = RunningTotals(self.name, self._skipped)
         try:
             batch = next(iterator)
         except StopIteration:
+            if self._totals is not None:
+                self._totals.check()
+            self._skipped, self._totals = 0, None
             self._exhausted = True
             self._counts += [0, 0][len(self._counts) :]  # a step at the end of a pass may have fewer batches
             raise
@@ -177,6 +186,7 @@ class TrackedLoader(Tracked):
 
     def _new_pass(self) -> Iterator[Any]:
         self.passes, self.position, self.counts_from_0 = self.passes + 1, 0, False
+        self._skipped, self._totals = 0, None
         if self.target.persistent_workers:
             self._abandoned |= not self._exhausted
         else:
@@ -203,7 +213,7 @@ class TrackedLoader(Tracked):
             self.target.generator.set_state(restored["generator"])
         if finished:
             return self._new_pass()
-        self.counts_from_0 = self.position > 0
+        self.counts_from_0, self._skipped = self.position > 0, self.position
         return self._iterator()
 
     def _resume_workers(self, restored: dict[str, Any]) -> None:

@@ -1,0 +1,59 @@
+"""A total over an epoch is either restored after a restart or named in a warning."""
+
+from __future__ import annotations
+
+import contextlib
+from types import SimpleNamespace
+
+import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from tests.adapters.torch.ranks import Job
+
+
+class Crash(Exception):
+    pass
+
+
+class Totals(dict):
+    state_dict, load_state_dict = dict.copy, dict.update
+
+
+def progress_bar(batches):
+    yield from batches
+
+
+def test_a_resumed_epoch_names_the_totals_that_lack_batches(servers, caplog):
+    job, reports = Job(servers, 1), []
+
+    def script(crash_at):
+        net = torch.nn.Linear(1, 1)
+        loader = StatefulDataLoader(torch.ones(4, 1))
+        with job.wrap(torch.optim.SGD(net.parameters(), lr=0.1), net, 0) as optimizer:
+            totals = Totals(batches=0)
+            optimizer.track(loader=loader, totals=totals)
+            for epoch in optimizer.epochs(3):
+                seen, unchanged, sums, losses, meter = 0, 0, torch.zeros(2), [], SimpleNamespace(count=0)
+                for index, inputs in progress_bar(optimizer.enumerate(loader)):
+                    optimizer.zero_grad()
+                    loss = net(inputs).sum()
+                    loss.backward()
+                    optimizer.step()
+                    seen += 1
+                    sums += 1
+                    meter.count += 1
+                    losses.append(loss.item())
+                    totals["batches"] += 1
+                    if (epoch, index) == crash_at:
+                        raise Crash
+                reports.append((seen + unchanged, totals["batches"]))
+                totals["batches"] = 0
+
+    with contextlib.suppress(Crash):
+        script((1, 2))
+    script(None)
+    assert reports == [(4, 4), (2, 4), (4, 4)]
+    (warning,) = [message for message in caplog.messages if "started from zero" in message]
+    assert (
+        "loader resumed after 2 batches, but these variables started from zero: losses, meter, seen, sums;" in warning
+    )
