@@ -70,8 +70,9 @@ class OptimizerState:
         # A fresh copy, because an object or a scheduler may keep and change what it is given.
         objects, groups = plain_data.copy((state["objects"], state.get("groups", ())))
         for name, value in objects.items():
-            if name in self.objects and (sources or not self.objects[name].is_source):
-                self.objects[name].set(value)
+            one = self.objects.get(name)
+            if one is not None and (sources or one.is_counters or not one.is_source):
+                one.set(value)
         for group, values in zip(self._groups, groups, strict=False):
             group.update(values)
         for name, value in state.get("buffers", {}).items() if buffers else ():

@@ -35,8 +35,7 @@ class RunningTotals:
         if grown := sorted(name for name in self._zero if _is_zero(variables.get(name)) is False):
             log.warning(
                 "%s resumed after %d batches, but these variables started from zero: %s; if they accumulate over the "
-                "epoch, they lack those batches, so keep them in an object that you pass to track(), and reset them "
-                "after the loop over the batches",
+                "epoch, they lack those batches, so keep them in an object that you pass to track()",
                 self._loader,
                 self._skipped,
                 ", ".join(grown),

@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import logging
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -33,6 +33,8 @@ class Tracked:
         self.set: Callable[[Any], object]
         self.is_source = True
         """Whether it advances before the forward pass, as a source of batches does, instead of after the step."""
+        self.is_counters = isinstance(target, Mapping) and "loader" not in name
+        """A mapping may advance at either time. It is restored both as a source and as any other object."""
         if isinstance(target, torch.Generator):
             self.get, self.set = target.get_state, target.set_state
         elif isinstance(target, np.random.Generator):
@@ -42,7 +44,8 @@ class Tracked:
             self.get, self.set = target.getstate, target.setstate
         elif callable(getattr(target, "state_dict", None)) and callable(getattr(target, "load_state_dict", None)):
             self.get, self.set = target.state_dict, target.load_state_dict
-            self.is_source = "loader" in name or hasattr(target, "__next__") or hasattr(target, "__iter__")
+            iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)  # such as Sequential
+            self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
         else:
             loader = isinstance(target, torch.utils.data.DataLoader)
             raise InvalidArgument(

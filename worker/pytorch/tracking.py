@@ -218,7 +218,8 @@ class Tracker:
     # --- the beginning of a step
 
     def epochs(self, count: int) -> Iterator[int]:
-        if not any(one.is_source for state in self._states for one in state.objects.values()):
+        objects = (one for state in self._states for one in state.objects.values())
+        if not any(one.is_source and not one.is_counters for one in objects):
             raise FailedPrecondition(
                 "epochs() needs a tracked data loader, or a restart would repeat a part of an epoch",
                 "use a StatefulDataLoader of torchdata, and pass it to track()",

@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 from types import SimpleNamespace
 
+import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+from paramserver.errors import FailedPrecondition
 from tests.adapters.torch.ranks import Job
 
 
@@ -33,6 +35,7 @@ def test_a_resumed_epoch_names_the_totals_that_lack_batches(servers, caplog):
             totals = Totals(batches=0)
             optimizer.track(loader=loader, totals=totals)
             for epoch in optimizer.epochs(3):
+                totals["batches"] = 0
                 seen, unchanged, sums, losses, meter = 0, 0, torch.zeros(2), [], SimpleNamespace(count=0)
                 for index, inputs in progress_bar(optimizer.enumerate(loader)):
                     optimizer.zero_grad()
@@ -47,7 +50,6 @@ def test_a_resumed_epoch_names_the_totals_that_lack_batches(servers, caplog):
                     if (epoch, index) == crash_at:
                         raise Crash
                 reports.append((seen + unchanged, totals["batches"]))
-                totals["batches"] = 0
 
     with contextlib.suppress(Crash):
         script((1, 2))
@@ -57,3 +59,12 @@ def test_a_resumed_epoch_names_the_totals_that_lack_batches(servers, caplog):
     assert (
         "loader resumed after 2 batches, but these variables started from zero: losses, meter, seen, sums;" in warning
     )
+
+
+@pytest.mark.parametrize("iterable", [Totals(batches=0), torch.nn.Sequential(torch.nn.Linear(1, 1))])
+def test_epochs_does_not_take_counters_or_a_module_for_the_loader(servers, iterable):
+    net = torch.nn.Linear(1, 1)
+    with Job(servers).wrap(torch.optim.SGD(net.parameters(), lr=0.1), net) as optimizer:
+        optimizer.track(state=iterable)
+        with pytest.raises(FailedPrecondition, match="needs a tracked data loader"):
+            next(iter(optimizer.epochs(1)))
