@@ -18,6 +18,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import paramserver
 from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
+from paramserver.worker import run_identity
 from paramserver.worker.pytorch.collectives import backend
 from paramserver.worker.pytorch.collectives.exchange import BYTES_MAX, Exchange
 from tests.adapters import devices
@@ -42,6 +43,7 @@ class Launch(Job):
         self._monkeypatch.setenv("PARAMSERVER_LAUNCH", f"{self.name}.{next(_launches)}")
 
     def process(self, script, rank):
+        run_identity._openings.first.clear()  # a new process has opened no model
         dist.init_process_group("paramserver", rank=rank, world_size=2, timeout=timedelta(seconds=60))
         try:
             return script(rank)
