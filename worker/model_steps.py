@@ -419,7 +419,8 @@ class Steps:
         self._handle.plan = replace(self._handle.plan, tracked=tracked)
 
     def get_record(self, step: int, key: str, rank: int, timeout: float | None) -> tuple[Record | None, list[Record]]:
-        """The newest record of that key and rank up to `step`, and the same of every key and rank without values."""
+        """The newest record of that key and rank up to `step`. With an empty key, also the same of every key and rank,
+        without values."""
         values = self._handle.engine.values
         return self.result(self._handle.calls.start(values.get(step, key, rank), timeout, f"{key} state", values.why))
 

@@ -2786,6 +2786,7 @@ class GetStateRequest(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     RANK_FIELD_NUMBER: builtins.int
     STEP_FIELD_NUMBER: builtins.int
+    WITHOUT_INDEX_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2793,6 +2794,7 @@ class GetStateRequest(google.protobuf.message.Message):
     key: builtins.str
     rank: builtins.int
     step: builtins.int
+    without_index: builtins.bool
     def __init__(
         self,
         *,
@@ -2803,14 +2805,15 @@ class GetStateRequest(google.protobuf.message.Message):
         key: builtins.str = ...,
         rank: builtins.int = ...,
         step: builtins.int = ...,
+        without_index: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "key", b"key", "model", b"model", "rank", b"rank", "step", b"step"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "key", b"key", "model", b"model", "rank", b"rank", "step", b"step", "without_index", b"without_index"]) -> None: ...
 
 global___GetStateRequest = GetStateRequest
 
 @typing.final
 class GetStateResponse(google.protobuf.message.Message):
-    """`record`: the newest one of that key and rank up to `step`. `index`, if the key is empty: the same of every key and rank, without values."""
+    """`record`: the newest one of that key and rank up to `step`. `index`, unless `without_index` is set: the same of every key and rank, without values."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

@@ -60,6 +60,7 @@ class RankValues:
         """The newest record of that key and rank up to `step`. Without a key: the same of every key and rank, without
         values."""
         request = pb.GetStateRequest(**self._address, **self._target, key=key, rank=rank, step=step)
+        request.without_index = bool(key)  # its size grows with the number of ranks
         answer = await self._as_rank(None, Method.GET_STATE, request, None)
         record = Record.from_proto(answer.record) if answer.HasField("record") else None
         return record, [Record.from_proto(one) for one in answer.index]

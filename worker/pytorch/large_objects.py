@@ -102,7 +102,7 @@ class SharingTracker(Tracker):
         if record is not None and _needs_store(record):
             self._shared.open()
             if (stored := self._shared.step) is None or stored < record.step:
-                record = own = self._get(record.step - 1, record.rank)[0]
+                record = own = self._get(record.step - 1, record.rank)
         if record is not None and _needs_store(record) and record.step >= self.model.step - 1:
             self._stored_objects = self._read_objects(record.step)
         return record, own

@@ -128,11 +128,12 @@ class Tracker:
     def _newest(self) -> tuple[Record | None, Record | None]:
         """The record to resume from, and this rank's own."""
         model, step = self.model, self.model.step
-        own, index = self._get(step, model.rank or 0)
+        own = self._get(step, model.rank or 0)
         if model.spec.mode is Mode.ELASTIC and (own is None or own.step < step - 1):
             # The others have continued without this rank, which takes over their schedule but not their data.
+            _, index = self._steps.get_record(step, "", 0, self._timeout)
             newest = max((one for one in index if one.key == KEY), key=lambda one: one.step, default=None)
-            return None if newest is None else self._get(step, newest.rank)[0], own
+            return None if newest is None else self._get(step, newest.rank), own
         return own, own
 
     def _resumable(self, record: Record | None, own: Record | None) -> tuple[int, dict[str, Any]] | None:
@@ -168,8 +169,8 @@ class Tracker:
         state: dict[str, Any] = plain_data.loads(value, place)
         return state
 
-    def _get(self, step: int, rank: int) -> tuple[Record | None, list[Record]]:
-        return self._steps.get_record(step, KEY, rank, self._timeout)
+    def _get(self, step: int, rank: int) -> Record | None:
+        return self._steps.get_record(step, KEY, rank, self._timeout)[0]
 
     def start(self, state: dict[str, Any] | None) -> None:
         """Restore the record that `find` returned, if there is one."""

@@ -88,7 +88,7 @@ class RankValuesService:
             raise leader.not_leader()
         values = leader.serving(request.model, request.generation).shard.values
         record = values.newest(request.key, request.rank, request.step)
-        index = [] if request.key else [one.to_proto() for one in values.index(request.step)]
+        index = [] if request.without_index else [one.to_proto() for one in values.index(request.step)]
         return pb.GetStateResponse(record=None if record is None else record.to_proto(), index=index)
 
     async def _commit(self, leader: ShardLeader, command: AddGathered | PutState) -> None:

@@ -221,7 +221,7 @@ class Exchange:
         return self._models[name]
 
     def _check_not_ambiguous(self, steps: Steps) -> None:
-        _, index = steps.get_record(0, _AMBIGUOUS, 0, self.timeout)
+        index = [one for one in steps.get_record(0, "", 0, self.timeout)[1] if one.key == _AMBIGUOUS]
         if index and (record := steps.get_record(0, _AMBIGUOUS, index[0].rank, self.timeout)[0]) is not None:
             raise FailedPrecondition(plain_data.loads(record.value))
 
