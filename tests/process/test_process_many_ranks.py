@@ -1,5 +1,6 @@
 """More than 64 ranks on real servers, and the limit that push streams set."""
 
+import grpc
 import numpy as np
 import pytest
 
@@ -7,7 +8,10 @@ import paramserver
 from benchmarks.scale import ranks_failover
 from paramserver.errors import ResourceExhausted
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import DataStub
 from paramserver.worker.cluster.awaited_ranks import FIRST_S, first_s
+from paramserver.worker.model import steps_of
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 
@@ -32,6 +36,20 @@ def test_a_model_whose_ranks_cannot_all_get_their_streams_is_rejected():
         with pytest.raises(ResourceExhausted, match="--streams-max is 5"):
             client.model("elastic", ones, **options)
         assert first.push_pull(ones).result().version == 1
+
+
+def test_the_index_of_all_records_is_omitted_only_on_request():
+    """Released elastic workers read it from the answer for their own key."""
+    ones = {"w": np.ones(4, np.float32)}
+    with Cluster(1) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
+        model = client.model("one", ones, optimizer=paramserver.sgd(0.1), initial=ones, ranks=1, rank=0)
+        steps = steps_of(model)
+        steps.put_record("state", b"value", None).result()
+        assert steps.get_record(0, "state", 0, None)[1] == []
+        target = {"model": steps.description.model, "generation": steps.description.generation}
+        request = pb.GetStateRequest(**target, **steps._handle.engine.values._address, key="state")
+        with grpc.insecure_channel(cluster.endpoints) as channel:
+            assert [one.key for one in DataStub(channel).GetState(request).index] == ["state"]
 
 
 def test_only_a_few_of_many_ranks_ask_early_which_rank_a_step_waits_for():
