@@ -34,4 +34,38 @@ def resizing(result: dict[str, Any]) -> str:
   at a median of {before["median_step_s"]} s per step of 100,000 keys. After a leader was killed, the longest step took
   {after["longest_step_s"]} s, and the rows were {"" if rows["exact"] else "NOT "}exact.
   The busiest server used {rows["resident_mb"]:,} MB, and `plan` estimated {rows["planned_mb"]:,} MB."""
-    return sourced([*table, text], result)
+    others = [describe(result[part]) for part, describe in _OTHER_PARTS.items() if part in result]
+    return sourced([*table, text, *others], result)
+
+
+def _failover(part: dict[str, Any]) -> str:
+    exact = part["bit_identical"] and part["tracked_state_intact"]
+    return f"""\
+- **Many ranks** (one run, all ranks in one process). {part["ranks"]:,} ranks took {part["steps"]} clipped steps
+  with tracked state, at a median of {part["step_s"]} s per step of 16 KiB. The step in which a leader was killed took
+  {part["failover_step_s"]} s. The weights were {"" if exact else "NOT "}bit-identical to the reference sum."""
+
+
+def _cpu(part: dict[str, Any]) -> str:
+    few, many = part["few"], part["many"]
+    return f"""\
+- **CPU time per rank and step** (one run). A server needs {few["step_ms_per_rank"]:.2f} ms with {few["ranks"]} ranks,
+  and {many["step_ms_per_rank"]:.2f} ms with {many["ranks"]:,}, which is {part["ratio"]} times as much.
+  It has {few["threads"]} and {many["threads"]} threads."""
+
+
+def _fsdp(part: dict[str, Any]) -> str:
+    return f"""\
+- **FSDP2** (one run, {part["processes"]} processes, {part["model_mb"]:,} MB). Beyond PyTorch's own memory,
+  a process holds at most {part["steps_models"]} times the model for steps, {part["checkpoint_models"]} times with a
+  save and a load, and {part["rounds_models"]} times for DiLoCo rounds."""
+
+
+def _restart(part: dict[str, Any]) -> str:
+    times = " and ".join(f"{one['recovery_s']:.1f} s ({one['ratio']:.1f} times)" for one in part["kills"])
+    return f"""\
+- **Restart** (three servers on one machine, {part["model_mb"]} MB with Adam). Compared with reading their files,
+  recovery took {times}."""
+
+
+_OTHER_PARTS = {"ranks_failover": _failover, "ranks_cpu": _cpu, "fsdp_memory": _fsdp, "restart": _restart}
