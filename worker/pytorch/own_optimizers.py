@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections import ChainMap
+from collections import ChainMap, Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
 
@@ -59,7 +59,7 @@ class OwnOptimizers:
         self._opaque = [{key for key in group if _is_opaque(key, group[key])} for group in self.param_groups]
         """By group: the keys with values such as a function or a dtype, which the script sets again at a restart."""
         self._initial = plain_data.copy([dict(group) for group in self.storable_groups()])
-        self._attributes = [dict(vars(one)) for one in self.members]
+        self._attributes = [{name: _contents(value) for name, value in _own_vars(one)} for one in self.members]
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -138,7 +138,7 @@ class OwnOptimizers:
         expected = Snapshot({"optimizers": stored["optimizers"]})
         for one, state in zip(self.members, map(dict, stored["optimizers"]), strict=True):
             for name, value in state.pop("paramserver.attributes").items():
-                setattr(one, name, placed(value, getattr(one, name, None), one.param_groups[0]["params"][0].device))
+                _set_attribute(one, name, value)
             if isinstance(state.get("state"), Mapping):
                 positions = {name: key for key, name in _names_in(one, names).items()}
                 state["state"] = {positions.get(key, key): value for key, value in state["state"].items()}
@@ -216,30 +216,62 @@ def _names_in(optimizer: torch.optim.Optimizer, names: Mapping[int, str]) -> dic
     return dict(enumerate(names[id(one)] for group in optimizer.param_groups for one in group["params"]))
 
 
-def _attributes(optimizer: torch.optim.Optimizer, initial: Mapping[str, Any]) -> dict[str, Any]:
-    """State that an optimizer keeps in attributes, which the inherited `state_dict` does not return."""
-    found: dict[str, Any] = {}
+def _own_vars(optimizer: torch.optim.Optimizer) -> list[tuple[str, Any]]:
+    """The attributes that may hold state, which the inherited `state_dict` does not return."""
     if type(optimizer).state_dict is not torch.optim.Optimizer.state_dict:
-        return found
-    for name, value in sorted(vars(optimizer).items()):
-        if name in _BASE_ATTRIBUTES:
-            continue
-        items = list(leaves({name: value}).values())
+        return []
+    return [(name, value) for name, value in sorted(vars(optimizer).items()) if name not in _BASE_ATTRIBUTES]
+
+
+def _parts(value: Any) -> list[Any]:
+    """All keys and items of nested containers."""
+    if isinstance(value, Mapping):
+        value = list(value.items())
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return [part for item in value for part in _parts(item)]
+    return [value]
+
+
+def _contents(value: Any) -> bytes | None:
+    """Shows whether an attribute has changed, apart from the values of tensors. None if it is not plain data."""
+    with contextlib.suppress(InvalidArgument):
+        return _encoded([id(one) if torch.is_tensor(one) else one for one in _parts(value)])
+    return None
+
+
+def _attributes(optimizer: torch.optim.Optimizer, initial: Mapping[str, bytes | None]) -> dict[str, Any]:
+    """The attributes that hold tensors, or plain data that has changed. Raises InvalidArgument."""
+    found: dict[str, Any] = {}
+    for name, value in _own_vars(optimizer):
+        items = _parts(value)
         if any(isinstance(one, torch.optim.Optimizer) and one.state is not optimizer.state for one in items):
             raise InvalidArgument(
                 f"{type(optimizer).__name__}.{name} holds an optimizer whose state is missing from state_dict()",
                 "pass a list of the inner optimizers instead, or define state_dict() and load_state_dict()",
             )
-        if any(torch.is_tensor(one) and not isinstance(one, torch.nn.Parameter) for one in items):
-            if isinstance(value, Mapping) and any(map(torch.is_tensor, value)):
+        tensors = any(torch.is_tensor(one) and not isinstance(one, torch.nn.Parameter) for one in items)
+        if not tensors and _contents(value) in (None, initial.get(name)):
+            continue
+        if isinstance(value, Mapping):
+            ids = {id(one) for group in optimizer.param_groups for one in group["params"]}
+            if any(torch.is_tensor(key) or key in ids for key in value):  # a new process has other keys
                 raise InvalidArgument(
                     f"{type(optimizer).__name__}.{name} holds state that is missing from state_dict()",
                     "keep it in self.state",
                 )
-            found[name] = value
-        elif isinstance(value, int | float) and (name not in initial or initial[name] != value):
+        if tensors or not any(map(torch.is_tensor, items)):  # copies must not replace references to parameters
             found[name] = value
     return found
+
+
+def _set_attribute(optimizer: torch.optim.Optimizer, name: str, stored: Any) -> None:
+    current = getattr(optimizer, name, None)
+    value = placed(stored, current, optimizer.param_groups[0]["params"][0].device)
+    if isinstance(current, defaultdict | Counter) and isinstance(value, dict):  # stored as a plain dictionary
+        current.clear()
+        current.update(value)
+    else:
+        setattr(optimizer, name, value)
 
 
 def _load(optimizer: torch.optim.Optimizer, state: Mapping[str, Any]) -> None:

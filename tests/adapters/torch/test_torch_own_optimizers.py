@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict, deque
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 
@@ -319,3 +321,43 @@ def test_the_original_optimizer_and_a_second_tracked_one_are_rejected(servers):
         optimizer.track()
         with pytest.raises(errors.FailedPrecondition, match="pass a list of optimizers"):
             Job(servers).wrap(torch.optim.Adam(other.parameters()), other)
+
+
+class Remembering(torch.optim.Optimizer):
+    """Keeps state without tensors in attributes, alongside constants that refer to the parameters."""
+
+    def __init__(self, groups, lr):
+        super().__init__(groups, {"lr": lr})
+        self.parameters = [one for group in self.param_groups for one in group["params"]]
+        self.index, self.kinds = {one: at for at, one in enumerate(self.parameters)}, {"all": set(self.parameters)}
+        self.counts, self.norms, self.last = defaultdict(int), [], deque(maxlen=2)
+        self.phase, self.decay = "first", np.ones(1)
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        self.norms.append(float(self.parameters[0].grad.norm()))
+        self.last.append(self.parameters[0].grad.norm())
+        self.counts[len(self.norms)] += 1
+        self.decay *= 0.9
+        scale = (sum(self.norms) + float(sum(self.last))) * self.decay[0] / len(self.counts) / len(self.phase)
+        self.phase = "afterwards"
+        for one in self.kinds["all"]:
+            one.sub_(one.grad, alpha=self.param_groups[0]["lr"] * scale / (1 + self.index[one]))
+
+
+def test_lists_and_other_plain_attributes_survive_a_restart_of_all_ranks(servers):
+    run = Run(servers, only(Remembering), kills=[(0, 2, "stepped"), (1, 2, "stepped")])
+    for found in run.train(4):
+        assert_same(found, reference(only(Remembering), 4))
+    assert not run.kills
+
+
+@pytest.mark.parametrize(("key", "one"), [(lambda one: one, 1), (id, 1), (id, torch.ones(()))])
+def test_an_attribute_with_state_by_parameter_is_rejected(servers, key, one):
+    class Counting(Lion):
+        def step(self, closure=None):
+            self.counts = {key(parameter): one for parameter in self.param_groups[0]["params"]}
+            super().step()
+
+    with pytest.raises(errors.InvalidArgument, match=r"Counting\.counts holds state that is missing"):
+        Run(servers, only(Counting), ranks=1).train(2)
