@@ -197,7 +197,8 @@ def test_who_is_late_keeps_or_forgets_its_steps(cluster: Cluster, late: str, cap
 
 def test_without_servers_steps_go_on_and_are_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """One more `sync_every` of them; then it waits until there is a majority again."""
-    monkeypatch.setattr("paramserver.worker.local_steps.run.PATIENCE_S", 0.5)
+    patience = "paramserver.worker.local_steps.run.PATIENCE_S"
+    monkeypatch.setattr(patience, 60)
     net = net_of()
     inner = torch.optim.SGD(net.parameters(), lr=0.5)
     with Cluster(3, options=SMALL) as cluster:
@@ -207,6 +208,7 @@ def test_without_servers_steps_go_on_and_are_not_lost(monkeypatch: pytest.Monkey
             for step in range(H):
                 local(net, inner, step)
             assert diloco.round == 1
+            monkeypatch.setattr(patience, 0.5)
             for node in (1, 2):
                 cluster.kill(node)
             for step in range(H, 3 * H - 1):
@@ -214,6 +216,7 @@ def test_without_servers_steps_go_on_and_are_not_lost(monkeypatch: pytest.Monkey
             assert diloco.round == 1
             for node in (1, 2):
                 cluster.start_server(node)
+            monkeypatch.setattr(patience, 60)
             local(net, inner, 3 * H - 1)
             assert diloco.round == 3
     plain = net_of()
