@@ -131,12 +131,13 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=SETTINGS)
-def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings):
+def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings, monkeypatch):
     expected = Run(servers, tmp_path, accumulate_grad_batches=2, **settings).fit()
     run = Run(servers, tmp_path, accumulate_grad_batches=2, **settings)
     for _ in POINTS:
         with pytest.raises(Interrupted):
             run.fit(Kill(run.directory, POINTS, interrupt))
+    new_process(monkeypatch)  # the run has finished, so this process could be a new fold
     assert_identical(run.fit(), expected)
     assert len(list(run.directory.glob("*.ckpt"))) >= 3
     assert not list(run.directory.glob("*-v1.ckpt"))
