@@ -178,8 +178,8 @@ def test_unsupported_optimizers_and_data_are_named(servers: str, tmp_path: Path)
         def __iter__(self) -> Iterator[Any]:
             return iter(rows(4))
 
-    with pytest.raises(InvalidArgument, match="Adafactor"):
-        make(tmp_path, optim="adafactor", given={"servers": servers}).train()
+    with pytest.raises(InvalidArgument, match="SparseAdam"):
+        make(tmp_path, given={"servers": servers, "optimizer_cls_and_kwargs": (torch.optim.SparseAdam, {})}).train()
     with pytest.raises(InvalidArgument, match="IterableDataset"):
         make(tmp_path, max_steps=2, given={"servers": servers, "train_dataset": Stream()}).train()
     trainer = make(tmp_path, given={"servers": servers})
