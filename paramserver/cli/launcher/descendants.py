@@ -12,7 +12,7 @@ import signal
 import sys
 from collections.abc import Collection, Iterable, Mapping
 
-MARK = "PARAMSERVER_LAUNCH"
+MARK = "PARAMSERVER_WORKER_MARK"
 """Its value is the launcher's random id, a colon, and the worker's local rank."""
 
 Table = Mapping[int, tuple[int, int, bool]]
