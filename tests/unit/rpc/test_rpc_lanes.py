@@ -40,7 +40,7 @@ class Parked:
             admitted()
 
 
-def connected(*, room: int = 0, stall_ms: int = 0) -> tuple[Lane, Lane]:
+def connected(*, room: int = 0, stall_ms: int = 0, kernel_limit: bool = False) -> tuple[Lane, Lane]:
     """The client's end, whose kernel takes `room` bytes that nobody reads (0: the usual), and the server's."""
     with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as failed:
         near = failed.enter_context(socket.socket())
@@ -49,7 +49,10 @@ def connected(*, room: int = 0, stall_ms: int = 0) -> tuple[Lane, Lane]:
         near.connect(server.getsockname())
         far, _ = server.accept()
         failed.pop_all()
-    return Lane(near), Lane(far, stall_ms=stall_ms)
+    ends = Lane(near), Lane(far, stall_ms=stall_ms)
+    if not kernel_limit:  # on a busy machine, that limit could end the connection before the lane reports the stall
+        far.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+    return ends
 
 
 def pushing(server: Lane, stream: Parked, outbox: Outbox) -> PushLane:
@@ -89,7 +92,7 @@ def test_threads_of_a_lane_end_although_frames_lie_in_its_socket() -> None:
 
 
 def test_a_lane_ends_whose_replies_do_not_arrive_although_the_kernel_took_them() -> None:
-    client, server = connected(room=4096, stall_ms=200)
+    client, server = connected(room=4096, stall_ms=200, kernel_limit=True)
     server.send(b"header", bytes(100_000))
     problems: list[OSError] = []
 
