@@ -26,7 +26,7 @@ def test_a_run_ends_although_its_publishers_would_leave_no_quiet_moment() -> Non
 
 @pytest.mark.timeout(200)
 def test_all_parts_of_a_version_come_from_one_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    run_trainer_runs_seed(1).raise_if_failed()
+    run_trainer_runs_seed(9).raise_if_failed()
     monkeypatch.setattr("paramserver.server.catalogue.publishing.versions.discard_parts", lambda *_: ())
     with pytest.raises(Violated, match="is mixed"):  # this seed leaves a part behind
-        run_trainer_runs_seed(1).raise_if_failed()
+        run_trainer_runs_seed(9).raise_if_failed()
