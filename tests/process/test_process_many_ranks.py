@@ -1,6 +1,5 @@
 """More than 64 ranks on real servers, and the limit that push streams set."""
 
-import grpc
 import numpy as np
 import pytest
 
@@ -10,6 +9,7 @@ from paramserver.errors import ResourceExhausted
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import DataStub
+from paramserver.wire.channels import open_channel
 from paramserver.worker.cluster.awaited_ranks import FIRST_S, first_s
 from paramserver.worker.model import steps_of
 from paramserver.worker.transport.retry import TIMEOUT_S
@@ -48,7 +48,7 @@ def test_the_index_of_all_records_is_omitted_only_on_request():
         assert steps.get_record(0, "state", 0, None)[1] == []
         target = {"model": steps.description.model, "generation": steps.description.generation}
         request = pb.GetStateRequest(**target, **steps._handle.engine.values._address, key="state")
-        with grpc.insecure_channel(cluster.endpoints) as channel:
+        with open_channel(cluster.endpoints) as channel:
             assert [one.key for one in DataStub(channel).GetState(request).index] == ["state"]
 
 
