@@ -21,7 +21,7 @@ STEPS = 4
 LAYERS, WIDTH = 5, 1024
 """The gradients fill several buckets."""
 RATE = 0.125
-"""It is a power of two, so SGD rounds only once and gives the same bits everywhere."""
+"""It is a power of two, so SGD rounds only once and its results are bit-identical everywhere."""
 BUSY_CYCLES = 20_000_000
 
 
