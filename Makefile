@@ -31,7 +31,7 @@ install: $(STAMP) ## Set up .venv with all that demo, tests and benchmarks need
 # All environments share one binary in the source tree. A failed build prints a warning, and NumPy is used instead.
 .PHONY: kernels
 kernels: ## Build the C extension in place if its sources have changed
-	@$(PYTHON) paramserver/wire/kernels/build.py || true
+	@$(PYTHON) paramserver/numerics/kernels/build.py || true
 
 $(STAMP) $(PEERS_STAMP) $(TORCHFT_STAMP) $(JAX_STAMP) $(GPU_STAMP) $(TORCH_STAMP) $(LLM_STAMP): | kernels
 
@@ -197,5 +197,5 @@ bench-check: install ## Whether a ratio of the stored results fell by more than 
 .PHONY: clean
 clean: ## Remove environments, caches and build outputs
 	rm -rf .venv .venv-* build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
-	rm -f paramserver/wire/kernels/*.so
+	rm -f paramserver/numerics/kernels/*.so
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +

@@ -22,9 +22,9 @@ if __package__ in (None, ""):  # run as a file
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.common import machine, results
-from paramserver.wire.codecs import floats
-from paramserver.wire.gradient_codecs import PushCodec, encode, payload_bytes, received
-from paramserver.wire.spec import Codec, GradientCodec
+from paramserver.numerics.codecs import floats
+from paramserver.numerics.gradient_codecs import PushCodec, encode, payload_bytes, received
+from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker.data import digits
 from paramserver.worker.reference.mlp import Mlp
 

@@ -37,7 +37,7 @@ from benchmarks.pushpull.ours import OurOptions, Ours
 from paramserver.admin import status
 from paramserver.admin.requests import Admin
 from paramserver.errors import ParameterServerError
-from paramserver.wire.tls import ACCESS_TOKEN, ENVIRONMENT
+from paramserver.net.tls import ACCESS_TOKEN, ENVIRONMENT
 
 WORKERS = 2
 STEP_TIMEOUT_S = 120.0

@@ -14,7 +14,7 @@ from typing import Any
 import paramserver
 from benchmarks.common import machine, markdown, results
 from benchmarks.models import trained
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
 from paramserver.worker.publish.compression import Compression
 from paramserver.worker.publish.contents import Contents, packed
 from paramserver.worker.publish.export import export

@@ -19,12 +19,11 @@ import numpy as np
 
 from benchmarks.common import machine, results
 from benchmarks.common.markdown import grid, sourced
-from paramserver.wire import codecs, gradient_codecs, kernels
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.layout import Flat
-from paramserver.wire.optimizers import OptimizerSpec, adamw, momentum, sgd
-from paramserver.wire.optimizers.interface import Checksum, Update
-from paramserver.wire.spec import Codec, GradientCodec
+from paramserver.common.checksum import crc32c
+from paramserver.numerics import codecs, gradient_codecs, kernels
+from paramserver.numerics.optimizers import OptimizerSpec, adamw, momentum, sgd
+from paramserver.numerics.optimizers.interface import Checksum, Update
+from paramserver.numerics.types import Codec, Flat, GradientCodec
 
 BLOCKS, BLOCK_ELEMENTS, ROUNDS = 32, 1 << 19, 5
 

@@ -26,9 +26,9 @@ if __package__ in (None, ""):  # run as a file
 import numpy as np
 
 from benchmarks.common import machine, results
+from paramserver.common.allocator import keep_memory
 from paramserver.lab.simulation.reference import Block
-from paramserver.wire.allocator import keep_memory
-from paramserver.wire.layout import Layout
+from paramserver.model.layout import Layout
 from paramserver.worker.data.augment import USUAL, Augmentation, parse_augmentation
 from paramserver.worker.data.batches import Batches
 from paramserver.worker.data.dataset import Dataset, Images, dataset

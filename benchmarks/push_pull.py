@@ -40,7 +40,7 @@ from benchmarks.pushpull.profiling import profiled
 from benchmarks.pushpull.suites import figures, memory, pulls, stalls, sweep, tensors, tls
 from benchmarks.pushpull.trees import MALLOC
 from benchmarks.pushpull.turns import SETTLE_S, WARM_UP_MB, Effort
-from paramserver.wire import kernels
+from paramserver.numerics import kernels
 
 SUITES: dict[str, Callable[[argparse.Namespace, Effort], Found]] = {
     "figures": figures.run,

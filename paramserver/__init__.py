@@ -13,10 +13,11 @@ if TYPE_CHECKING:
     from paramserver import aio, errors, jax
     from paramserver import torch as torch
     from paramserver import vllm as vllm
-    from paramserver.wire.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
-    from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction, TensorSpec
-    from paramserver.wire.tables.optimizers import ftrl, rowwise_adagrad
-    from paramserver.wire.tls import Tls
+    from paramserver.model.spec import NonFinite, Reduction, TensorSpec
+    from paramserver.net.tls import Tls
+    from paramserver.numerics.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
+    from paramserver.numerics.tables.optimizers import ftrl, rowwise_adagrad
+    from paramserver.numerics.types import Codec, GradientCodec
     from paramserver.worker import (
         LINEARIZABLE,
         Client,
@@ -56,23 +57,23 @@ _HOMES = {
     # Empty: a module of that name.
     "Client": "paramserver.worker",
     "Contributed": "paramserver.worker",
-    "Codec": "paramserver.wire.spec",
+    "Codec": "paramserver.numerics.types",
     "LINEARIZABLE": "paramserver.worker",
     "Future": "paramserver.worker",
-    "GradientCodec": "paramserver.wire.spec",
+    "GradientCodec": "paramserver.numerics.types",
     "Handover": "paramserver.worker",
     "Link": "paramserver.worker",
     "Lock": "paramserver.worker",
     "LossScale": "paramserver.worker",
     "Model": "paramserver.worker",
-    "NonFinite": "paramserver.wire.spec",
+    "NonFinite": "paramserver.model.spec",
     "Published": "paramserver.worker",
     "Publisher": "paramserver.worker",
     "Pushed": "paramserver.worker",
-    "Reduction": "paramserver.wire.spec",
+    "Reduction": "paramserver.model.spec",
     "Spec": "paramserver.worker",
     "Subscriber": "paramserver.worker",
-    "TensorSpec": "paramserver.wire.spec",
+    "TensorSpec": "paramserver.model.spec",
     "Table": "paramserver.worker",
     "TableCopy": "paramserver.worker",
     "TableReader": "paramserver.worker",
@@ -80,30 +81,30 @@ _HOMES = {
     "TableRows": "paramserver.worker",
     "Tables": "paramserver.worker",
     "Tensors": "paramserver.worker",
-    "Tls": "paramserver.wire.tls",
+    "Tls": "paramserver.net.tls",
     "Weights": "paramserver.worker",
-    "adagrad": "paramserver.wire.optimizers",
-    "adam": "paramserver.wire.optimizers",
-    "adamw": "paramserver.wire.optimizers",
+    "adagrad": "paramserver.numerics.optimizers",
+    "adam": "paramserver.numerics.optimizers",
+    "adamw": "paramserver.numerics.optimizers",
     "aio": "",
     "asp": "paramserver.worker",
     "bounded": "paramserver.worker",
     "bsp": "paramserver.worker",
     "connect": "paramserver.worker",
     "errors": "",
-    "ftrl": "paramserver.wire.tables.optimizers",
+    "ftrl": "paramserver.numerics.tables.optimizers",
     "flower": "",
     "jax": "",
     "lightning": "",
     "load_weights": "paramserver.worker",
-    "momentum": "paramserver.wire.optimizers",
+    "momentum": "paramserver.numerics.optimizers",
     "read_columns": "paramserver.worker.data.columns",
     "replay": "paramserver.worker",
-    "rmsprop": "paramserver.wire.optimizers",
+    "rmsprop": "paramserver.numerics.optimizers",
     "rounds": "paramserver.worker",
     "ssp": "paramserver.worker",
-    "rowwise_adagrad": "paramserver.wire.tables.optimizers",
-    "sgd": "paramserver.wire.optimizers",
+    "rowwise_adagrad": "paramserver.numerics.tables.optimizers",
+    "sgd": "paramserver.numerics.optimizers",
     "table": "paramserver.worker.table_spec",
     "torch": "",
     "transformers": "",

@@ -33,10 +33,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from paramserver.wire.listing import shortened
+from paramserver.common.listing import shortened
 
 if TYPE_CHECKING:
-    from paramserver.wire.spec import ModelSpec
+    from paramserver.model.spec import ModelSpec
 
 
 CHARACTERS_MAX = 4000

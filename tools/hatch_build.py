@@ -14,7 +14,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-PACKAGE = "paramserver/wire/kernels"
+PACKAGE = "paramserver/numerics/kernels"
 
 
 class KernelsHook(BuildHookInterface):

@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from paramserver.wire.kernels import build
+from paramserver.numerics.kernels import build
 
 ROOT = Path(__file__).resolve().parents[1]
 FLAGS = ("-O1", "-g", "-fsanitize=address,undefined,float-cast-overflow", "-fno-sanitize-recover=all")

@@ -16,7 +16,7 @@ import google.protobuf  # noqa: E402
 import grpc  # noqa: E402
 from google.protobuf.descriptor import FieldDescriptor  # noqa: E402
 
-from paramserver.wire.channels import open_channel  # noqa: E402
+from paramserver.net.channels import open_channel  # noqa: E402
 
 
 def value_of(field: FieldDescriptor) -> Any:

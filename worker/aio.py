@@ -22,10 +22,11 @@ from collections.abc import Callable, Collection, Generator, Iterator, Mapping, 
 from types import TracebackType
 from typing import Any, Literal, TypeVar, overload
 
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.spec import Codec, GradientCodec, ModelSpec, NonFinite, Reduction
-from paramserver.wire.tables.spec import TableSpec
-from paramserver.wire.tls import Tls
+from paramserver.model.spec import ModelSpec, NonFinite, Reduction
+from paramserver.net.tls import Tls
+from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker import client as blocking
 from paramserver.worker.aio_tables import Table, Tables
 from paramserver.worker.arguments import given_fields

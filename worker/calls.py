@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from paramserver.wire.errors import Refusal
+from paramserver.common.errors import Refusal
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.concurrency.within import within

@@ -21,13 +21,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, TypeAlias, TypeVar
 
-from paramserver.wire.layout import Layout
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.plan import Plan
-from paramserver.wire.spec import Codec, GradientCodec, NonFinite, Reduction, composed
-from paramserver.wire.tables.spec import TableSpec
-from paramserver.wire.tls import Tls
+from paramserver.common.listing import listed
+from paramserver.common.names import composed
+from paramserver.model.layout import Layout
+from paramserver.model.plan import Plan
+from paramserver.model.spec import NonFinite, Reduction
+from paramserver.net.tls import Tls
+from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
 from paramserver.worker.calls import SPAWN_HINT, Calls, forked_after_connecting
 from paramserver.worker.checkpoint.table_import import with_files_opened

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.local_steps.run import CountsProcesses, Run

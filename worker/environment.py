@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from paramserver.wire import tls
+from paramserver.net import tls
 from paramserver.worker.errors import InvalidArgument
 
 SERVERS = "PARAMSERVER_SERVERS"

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.spec import Reduction
+from paramserver.common.listing import listed
+from paramserver.model.spec import Reduction
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument

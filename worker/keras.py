@@ -10,9 +10,9 @@ import keras
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.common.checksum import digest
+from paramserver.common.listing import listed
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.group import Group

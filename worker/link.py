@@ -18,7 +18,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any, cast
 
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
 from paramserver.worker import device as devices
 from paramserver.worker.device.backend import Array
 from paramserver.worker.device.incoming import Incoming

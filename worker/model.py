@@ -10,7 +10,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from types import TracebackType
 from typing import Any, NamedTuple, overload
 
-from paramserver.wire.spec import Codec, GradientCodec, ModelSpec
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.consistency import Consistency

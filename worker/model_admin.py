@@ -16,9 +16,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from paramserver.wire.runs import fragment_name
-from paramserver.wire.spec import Mode
-from paramserver.wire.versions import part_name
+from paramserver.model.runs import fragment_name
+from paramserver.model.spec import Mode
+from paramserver.model.versions import part_name
 from paramserver.worker.arguments import check_version
 from paramserver.worker.calls import Calls
 from paramserver.worker.checkpoint import files

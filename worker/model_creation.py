@@ -21,10 +21,11 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.layout import Layout
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import Mode, ModelSpec, composed
-from paramserver.wire.versions import SEPARATOR, part_name
+from paramserver.common.listing import listed
+from paramserver.common.names import composed
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.model.versions import SEPARATOR, part_name
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.concurrency.user_threads import apart
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch

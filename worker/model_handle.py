@@ -10,8 +10,8 @@ from collections.abc import Collection
 from numbers import Real
 from typing import Any
 
-from paramserver.wire.plan import Plan
-from paramserver.wire.spec import Mode, rate_problems
+from paramserver.model.plan import Plan
+from paramserver.model.spec import Mode, rate_problems
 from paramserver.worker.arguments import Rank, check_version
 from paramserver.worker.calls import Calls
 from paramserver.worker.checkpoint.save import Saved

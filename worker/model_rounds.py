@@ -9,8 +9,8 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from paramserver.model.spec import WEIGHT_MAX, NonFinite
 from paramserver.wire.frames import PushKind
-from paramserver.wire.spec import WEIGHT_MAX, NonFinite
 from paramserver.worker.arguments import check_version
 from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from paramserver.model.plan import Plan
+from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
-from paramserver.wire.layout import Flat
-from paramserver.wire.plan import Plan
 from paramserver.worker.model import Model, components
 from paramserver.worker.param_groups import plan_of
 from paramserver.worker.push.control import StepControl

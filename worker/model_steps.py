@@ -21,10 +21,12 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from paramserver.wire.codecs import Codec
-from paramserver.wire.frames import SKIPPED, PushKind
-from paramserver.wire.layout import Flat, Layout
-from paramserver.wire.listing import listed
+from paramserver.common.listing import listed
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import SKIPPED
+from paramserver.numerics.types import Flat
+from paramserver.wire.frames import PushKind
 from paramserver.wire.records import Record
 from paramserver.worker.arguments import check_version
 from paramserver.worker.checkpoint.contents import Checkpoint

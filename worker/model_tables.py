@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from paramserver.wire.tables.keys import HASH, Distinct
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.numerics.tables.keys import HASH, Distinct
+from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.arguments import check_version
 from paramserver.worker.concurrency.user_threads import apart
 from paramserver.worker.consistency import ANY, Consistency

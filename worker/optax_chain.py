@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paramserver.wire.optimizers import OptimizerSpec, adam, adamw, momentum, sgd
+from paramserver.numerics.optimizers import OptimizerSpec, adam, adamw, momentum, sgd
 from paramserver.worker.errors import InvalidArgument
 
 _ARGUMENTS = {

@@ -7,10 +7,10 @@ from dataclasses import replace
 from numbers import Real
 from typing import Any, TypeAlias
 
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.plan import Plan
-from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.common.listing import listed
+from paramserver.model.plan import Plan
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.errors import InvalidArgument
 
 ParamGroups: TypeAlias = Sequence[Mapping[str, Any] | OptimizerSpec]

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.listing import listed
+from paramserver.common.listing import listed
 from paramserver.worker.errors import InvalidArgument
 
 ALONE = "value"

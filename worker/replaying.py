@@ -12,18 +12,20 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from paramserver.common.listing import shortened
+from paramserver.model.grouped_update import first_scalars, update_block
+from paramserver.model.layout import Layout
+from paramserver.model.plan import Plan
+from paramserver.model.round_buffers import SentBuffers, average
+from paramserver.model.spec import WEIGHT_MAX, Mode, Reduction
+from paramserver.numerics.codecs import Codec, Values
+from paramserver.numerics.gradient_codecs import encode, received
+from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.optimizers.interface import Update
+from paramserver.numerics.sum_tree import TreeSum, weighted
+from paramserver.numerics.types import FLOAT, GradientCodec
 from paramserver.wire.block_runs import blocks_in
-from paramserver.wire.buffers import SentBuffers, average
-from paramserver.wire.codecs import Codec, Values
-from paramserver.wire.frames import NO_NORM, PushKind
-from paramserver.wire.gradient_codecs import encode, received
-from paramserver.wire.layout import FLOAT, Layout
-from paramserver.wire.listing import shortened
-from paramserver.wire.optimizers.groups import first_scalars, update_block
-from paramserver.wire.optimizers.interface import Update
-from paramserver.wire.plan import Plan
-from paramserver.wire.spec import WEIGHT_MAX, GradientCodec, Mode, Reduction
-from paramserver.wire.tree import TreeSum, weighted
+from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.catalogue import Round, RoundMember
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import InvalidArgument

@@ -21,10 +21,10 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.listing import listed
+from paramserver.common.checksum import digest
+from paramserver.common.listing import listed
+from paramserver.model.spec import Mode
 from paramserver.wire.records import RUN_KEY
-from paramserver.wire.spec import Mode
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition, ParameterServerError
 from paramserver.worker.model import Model, steps_of

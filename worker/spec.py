@@ -14,31 +14,28 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
-from paramserver.wire.errors import Problem, shown
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import EXPECTED, OptimizerSpec
-from paramserver.wire.spec import (
+from paramserver.common.errors import Problem, shown
+from paramserver.common.listing import listed
+from paramserver.common.names import name_problems
+from paramserver.model.spec import (
     BLOCK_BYTES_DEFAULT,
-    BLOCK_BYTES_MAX,
     BLOCK_BYTES_MIN,
     BLOCK_TENSORS_MAX,
     GRACE_MS_MAX,
     RANKS_DEFAULT,
-    RANKS_MAX,
     STALENESS_MAX,
-    Codec,
-    GradientCodec,
     ModelSpec,
     NonFinite,
     Reduction,
     TensorSpec,
     codec_named,
     gradient_codec_named,
-    name_problems,
     usual_block_bytes,
 )
-from paramserver.wire.spec import Mode as Kind
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.model.spec import Mode as Kind
+from paramserver.numerics.optimizers import EXPECTED, OptimizerSpec
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, Codec, GradientCodec
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.param_groups import ParamGroups, grouped
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from paramserver.wire.listing import listed
-from paramserver.wire.tables.optimizers import RowOptimizer
-from paramserver.wire.tables.spec import TableSpec, described
+from paramserver.common.listing import listed
+from paramserver.numerics.tables.optimizers import RowOptimizer
+from paramserver.numerics.tables.spec import TableSpec, described
 from paramserver.worker.errors import InvalidArgument
 
 

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.codecs import Encoded, Values, floats
-from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.common.checksum import digest
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Encoded, Values, floats
+from paramserver.numerics.types import FLOAT, Flat
 
 Array = npt.NDArray[np.float32]
 NO_VERSION = -1

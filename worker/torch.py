@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 import torch
 
-from paramserver.wire.optimizers import OptimizerSpec
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.model import Model

@@ -19,7 +19,7 @@ from vllm.distributed.weight_transfer.base import (
     WeightTransferUpdateInfo,
 )
 
-from paramserver.wire.spec import Mode
+from paramserver.model.spec import Mode
 from paramserver.worker.arguments import check_version
 from paramserver.worker.client import Client, connect
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NotFound

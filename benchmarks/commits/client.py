@@ -24,11 +24,11 @@ import grpc.aio
 from benchmarks.commits import wire
 from benchmarks.common import results
 from benchmarks.peers import etcd as peer_etcd
+from paramserver.common.allocator import keep_memory
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.transport.grpc.arguments import client_arguments
 from paramserver.consensus.transport.options import TransportOptions
-from paramserver.wire.allocator import keep_memory
-from paramserver.wire.channels import open_async_channel
+from paramserver.net.channels import open_async_channel
 
 JOIN_BYTES_MAX = 1 << 20
 """Of commands joined into one message; a longer one goes alone."""

@@ -20,7 +20,7 @@ from benchmarks.commits import wire
 from paramserver.lab.patience import Patience
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child, completed
-from paramserver.wire.channels import open_channel
+from paramserver.net.channels import open_channel
 
 ROOT = Path(__file__).resolve().parents[2]
 READY_TIMEOUT_S = 30.0

@@ -25,6 +25,7 @@ import grpc
 import grpc.aio
 
 from benchmarks.commits import wire
+from paramserver.common.allocator import collect_seldom, keep_memory
 from paramserver.consensus.core.interface import Configuration, Entry, NodeId, ReplicaId
 from paramserver.consensus.runtime import GroupHandle, NodeRuntime
 from paramserver.consensus.runtime.interface import Applied, Committed, Outcome, Refused, TransferOutcome, Transferred
@@ -36,9 +37,8 @@ from paramserver.consensus.storage.wal.wal import Wal
 from paramserver.consensus.transport.grpc.arguments import server_options
 from paramserver.consensus.transport.nodes import NodeTransport
 from paramserver.consensus.transport.options import TransportOptions
+from paramserver.net.channels import open_async_channel
 from paramserver.server.config import NodeConfig
-from paramserver.wire.allocator import collect_seldom, keep_memory
-from paramserver.wire.channels import open_async_channel
 
 GROUP = 1
 _STATE = struct.Struct("<QQ")

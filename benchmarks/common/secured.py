@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from paramserver.admin import certificates
-from paramserver.wire.tls import ENVIRONMENT
+from paramserver.net.tls import ENVIRONMENT
 
 HOST = "127.0.0.1"
 CLIENT = "client"

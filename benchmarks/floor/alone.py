@@ -18,7 +18,7 @@ import xxhash
 from crc32c import crc32c
 
 from paramserver import adam, sgd
-from paramserver.wire.optimizers.interface import Update
+from paramserver.numerics.optimizers.interface import Update
 
 BLOCK_BYTES = 1 << 20
 BLOCKS = 64

@@ -17,7 +17,7 @@ import grpc
 import numpy as np
 
 from benchmarks.pushpull.trees import MALLOC, ROOT
-from paramserver.wire.channels import open_async_channel
+from paramserver.net.channels import open_async_channel
 
 BLOCK_BYTES = 1 << 20
 BLOCKS = 64

@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.codecs import Codec, Encoded, encode, floats
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.codecs import Codec, Encoded, encode, floats
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker import device as devices
 from paramserver.worker.device.incoming import Incoming
 from paramserver.worker.device.kernels import LIMITS, NOTHING

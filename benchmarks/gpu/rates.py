@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.gpu.checks import SHORT, layout_of
-from paramserver.wire.codecs import Codec
+from paramserver.numerics.codecs import Codec
 from paramserver.worker import device as devices
 from paramserver.worker.device.kernels import LIMITS
 from paramserver.worker.device.outgoing import BUCKET_BYTES, Outgoing

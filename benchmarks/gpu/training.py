@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from paramserver.lab.cluster import Cluster
-from paramserver.wire.optimizers import adam
+from paramserver.numerics.optimizers import adam
 from paramserver.worker import device as devices
 from paramserver.worker.client import Client, connect
 from paramserver.worker.link import Link

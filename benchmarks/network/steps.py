@@ -10,7 +10,7 @@ from typing import Any
 
 from benchmarks.network.systems import Gloo, Ours, PlainTcp, Setting
 from paramserver.lab.hosts import Hosts
-from paramserver.wire import flow
+from paramserver.net import flow
 
 OURS, GLOO, TCP, TLS, DEFAULT_BLOCKS, UNCONTROLLED = "paramserver", "gloo", "tcp", "tls", "default blocks", "off"
 TURNS, FEW_TURNS = 5, 3

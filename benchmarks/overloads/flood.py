@@ -21,8 +21,8 @@ from typing import Any
 import numpy as np
 
 import paramserver
+from paramserver.common.errors import Refusal
 from paramserver.lab.priority import NICE, yield_to_servers
-from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import BlockFrame, PushFrame
 from paramserver.worker.errors import DeadlineExceeded, ParameterServerError
 from paramserver.worker.transport.channels import GrpcNetwork

@@ -16,7 +16,7 @@ import grpc
 from benchmarks.peers.environment import Unavailable
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
-from paramserver.wire.channels import open_channel
+from paramserver.net.channels import open_channel
 
 PUT = "/etcdserverpb.KV/Put"
 STATUS = "/etcdserverpb.Maintenance/Status"

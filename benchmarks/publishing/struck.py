@@ -13,7 +13,7 @@ import numpy as np
 import paramserver
 from benchmarks.publishing.orders import tell
 from paramserver.errors import ParameterServerError
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
 from paramserver.worker.publish.contents import packed
 
 NAME = "struck"

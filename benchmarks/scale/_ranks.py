@@ -13,7 +13,7 @@ import numpy as np
 import paramserver
 from paramserver.consensus.descriptors import raise_limit
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.wire.layout import Flat
+from paramserver.numerics.types import Flat
 from paramserver.worker.model import steps_of
 
 BLOCK_BYTES = 16 << 10

@@ -12,7 +12,7 @@ from typing import Any
 
 import paramserver
 from benchmarks.scale import _ranks
-from paramserver.wire.layout import Flat
+from paramserver.numerics.types import Flat
 from paramserver.worker.model import steps_of
 
 BLOCKS = 1

@@ -19,7 +19,7 @@ from benchmarks.peers import redis
 from benchmarks.peers.environment import Unavailable, version
 from benchmarks.tables import report, scale, speed
 from benchmarks.tables.workload import IDS
-from paramserver.wire import kernels
+from paramserver.numerics import kernels
 
 PHASES = ("size", "snapshots", "checkpoint", "wiped_replica")
 PARTS = ("speed", *PHASES, "rowwise")

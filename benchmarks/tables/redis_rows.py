@@ -15,7 +15,7 @@ import torch
 
 from benchmarks.tables.torch_rpc import Deduplicating
 from benchmarks.tables.workload import DIM, EPSILON, RATE, initial
-from paramserver.wire.tables.keys import as_items
+from paramserver.numerics.tables.keys import as_items
 
 
 class Redis(Deduplicating):

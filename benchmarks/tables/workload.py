@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 import paramserver
-from paramserver.wire.tables.keys import hashed, initial_rows
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.numerics.tables.keys import hashed, initial_rows
+from paramserver.numerics.tables.spec import TableSpec
 
 IDS = 10_000_000
 DIM = 32

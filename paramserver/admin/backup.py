@@ -36,13 +36,14 @@ from paramserver.admin.backup_folder import (
 from paramserver.admin.backup_tables import part_digests
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
-from paramserver.wire import clocks
+from paramserver.common.checksum import block_digest
+from paramserver.common.listing import listed
+from paramserver.model import clocks
+from paramserver.model.grouped_update import first_scalars
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode, NonFinite
+from paramserver.numerics.types import FLOAT
 from paramserver.wire.block_runs import blocks_in
-from paramserver.wire.checksum import block_digest
-from paramserver.wire.layout import FLOAT, Layout
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers.groups import first_scalars
-from paramserver.wire.spec import Mode, NonFinite
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.file_flat import is_large

@@ -25,9 +25,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
+from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.wire.block_runs import Runs
-from paramserver.wire.listing import listed
 
 T = TypeVar("T")
 Progress: TypeAlias = Callable[[int, int], None]

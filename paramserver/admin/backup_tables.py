@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from paramserver.common.checksum import block_digest
+from paramserver.model import clocks
+from paramserver.model.grouped_update import first_scalars
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.tables.keys import HASHES_END
 from paramserver.server.rows.arrays import fingerprint_of
 from paramserver.server.rows.state import Counters, digest_of
-from paramserver.wire import clocks
-from paramserver.wire.checksum import block_digest
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers.groups import first_scalars
-from paramserver.wire.spec import ModelSpec
-from paramserver.wire.tables.keys import HASHES_END
 from paramserver.worker.checkpoint.contents import Checkpoint
 
 

@@ -15,9 +15,9 @@ from pathlib import Path
 from types import TracebackType
 
 from paramserver.admin.backup_folder import BackupError, Progress, StoredToken
-from paramserver.wire.optimizers import Replace
-from paramserver.wire.spec import Mode
-from paramserver.wire.versions import needed_together
+from paramserver.model.spec import Mode
+from paramserver.model.versions import needed_together
+from paramserver.numerics.optimizers import Replace
 from paramserver.worker.checkpoint.save import SMALLEST_LEASE_MS, Saved
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description, PinGrant, PublishedVersion, published_of, rates_of

@@ -18,13 +18,13 @@ import grpc
 
 from paramserver.admin.backup_folder import StoredRound, StoredToken
 from paramserver.admin.status import ROLES, cause_of, cluster_of, open_channel, refusal_of
+from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.net.identity import ClusterIdentity
+from paramserver.net.one_cluster import addresses_of, identity_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.block_runs import blocks_in, runs_of
-from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
-from paramserver.wire.identity import ClusterIdentity
-from paramserver.wire.one_cluster import addresses_of, identity_of
 
 ATTEMPT_TIMEOUT_S = 5.0
 LEARN_TIMEOUT_S = 5.0

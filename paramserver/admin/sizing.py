@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import BLOCK_BYTES_MAX
 from paramserver.server import defaults
 from paramserver.server.catalogue.bootstrap import DATA_REPLICAS, GROWTH_SERVERS, NODES_MAX, groups_for
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, WORKING_COPIES
-from paramserver.wire.spec import BLOCK_BYTES_MAX
-from paramserver.wire.tables.spec import TableSpec
 
 MIB = 1 << 20
 SLACK = 1.25

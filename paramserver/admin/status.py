@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.net import channels, tls, tls_problems
+from paramserver.net.identity import ClusterIdentity, check
+from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
-from paramserver.wire import channels, tls, tls_problems
-from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
-from paramserver.wire.identity import ClusterIdentity, check
-from paramserver.wire.one_cluster import addresses_of, identity_of, one_cluster
-from paramserver.wire.tables.usage import TableUsage
+from paramserver.wire.table_usage import TableUsage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

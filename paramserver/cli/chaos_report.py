@@ -26,9 +26,9 @@ FLAGS = (
 
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "chaos report")
+    from paramserver.common.textfiles import TextFileError, read_text
     from paramserver.lab.chaos.report.write import write
     from paramserver.lab.chaos.result import ResultError, from_json
-    from paramserver.wire.textfiles import TextFileError, read_text
 
     source, target = Path(values["RESULT"]), Path(values["html"])
     try:

@@ -53,7 +53,7 @@ class UsageProblems(CommandError):
     """All that is wrong with flags or configuration, at once."""
 
     def __init__(self, problems: list[str], hint: str) -> None:
-        from paramserver.wire.listing import listed
+        from paramserver.common.listing import listed
 
         super().__init__(listed(problems), hint, code=USAGE)
         self.problems = problems

@@ -278,7 +278,7 @@ def certificates(values: flags.Values | None) -> list[str]:
             os.environ[flag.environment] = told[flag.key]
     if not told:
         return []
-    from paramserver.wire import tls
+    from paramserver.net import tls
 
     try:
         tls.certificates(tls.from_environment(names=[f"{flag.name} (or {flag.environment})" for flag in flags.TLS]))

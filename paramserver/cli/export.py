@@ -43,8 +43,8 @@ FLAGS = (
 
 
 def _export(values: flags.Values) -> int:
-    from paramserver.wire.runs import names_of
-    from paramserver.wire.spec import Mode
+    from paramserver.model.runs import names_of
+    from paramserver.model.spec import Mode
     from paramserver.worker.publish.compression import Compression
     from paramserver.worker.publish.export import check_target, export
     from paramserver.worker.publish.subscriber import Subscriber

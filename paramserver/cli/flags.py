@@ -230,7 +230,7 @@ def choice(*names: str) -> Callable[[str], str]:
 
 
 CODECS = ("fp32", "bf16", "fp16")
-"""As `paramserver.wire.spec.codec_named` knows them; commands start without importing it."""
+"""As `paramserver.model.spec.codec_named` knows them; commands start without importing it."""
 GRADIENT_CODECS = (*CODECS, "int8", "topk")
 """As `gradient_codec_named` does."""
 

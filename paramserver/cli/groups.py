@@ -74,7 +74,7 @@ def _show(values: flags.Values) -> int:
     """Asks every node, so that it works even without group 0."""
     from paramserver.admin import status
     from paramserver.admin.stopped_groups import stopped
-    from paramserver.wire.errors import Refusal
+    from paramserver.common.errors import Refusal
 
     group = values["GROUP"]
     try:

@@ -81,7 +81,7 @@ def look(servers: Sequence[str], timeout_s: float) -> tuple[Sequence[Answer], di
     """What the nodes say, and `serving` of it."""
     from paramserver.admin import status
     from paramserver.cli.status import SURVEY_S, placement
-    from paramserver.wire.errors import Refusal
+    from paramserver.common.errors import Refusal
 
     try:
         answers = status.ask_cluster(servers, timeout_s=timeout_s)

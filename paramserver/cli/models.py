@@ -19,7 +19,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
-    from paramserver.wire.tables.usage import TableUsage
+    from paramserver.wire.table_usage import TableUsage
     from paramserver.worker.client import Client
     from paramserver.worker.cluster.catalogue import Description, ModelSummary, Round
 
@@ -78,7 +78,7 @@ def told() -> Iterator[None]:
 def say_if_missing(client: Client, name: str) -> None:
     """For commands that wait for what they read: a name that was mistyped never comes, and one whose first version was
     refused may not."""
-    from paramserver.wire.spec import Mode
+    from paramserver.model.spec import Mode
     from paramserver.worker.errors import DeadlineExceeded, NotFound, Unavailable
     from paramserver.worker.spec import check_name
 
@@ -116,7 +116,7 @@ def _list(values: flags.Values) -> int:
         models = client.models()
         runs = _runs(client, models)
     if values["json"]:
-        from paramserver.wire.spec import optimizer_fields
+        from paramserver.model.spec import optimizer_fields
 
         shown = [asdict(one) | {"optimizer_parameters": optimizer_fields(one.optimizer)} for one in models]
         print(json.dumps({"models": shown, "runs": runs}))
@@ -157,7 +157,7 @@ def _table_usage(values: flags.Values, model: Description) -> list[TableUsage]:
 
 
 def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, object]:
-    from paramserver.wire.spec import optimizer_fields
+    from paramserver.model.spec import optimizer_fields
 
     spec, usage = model.spec, {one.table: asdict(one) for one in used}
     return {
@@ -183,7 +183,7 @@ def _blocks(numbers: range) -> str:
 
 
 def _described(model: Description) -> str:
-    from paramserver.wire.spec import Mode
+    from paramserver.model.spec import Mode
 
     spec = model.spec
     held = ", ".join(str(one.rank) for one in model.ranks if one.held) or "none"

@@ -13,7 +13,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.load import size
 
 if TYPE_CHECKING:
-    from paramserver.wire.tables.spec import TableSpec
+    from paramserver.numerics.tables.spec import TableSpec
 
 DESCRIPTION = """\
 Estimate the servers, groups, memory and disk that a model needs. The figures are calculated, and no cluster is
@@ -39,15 +39,15 @@ def count(text: str) -> int:
 
 
 def optimizer_slots(text: str) -> int:
-    from paramserver.wire.optimizers import OPTIMIZERS
+    from paramserver.numerics.optimizers import OPTIMIZERS
 
     return len(OPTIMIZERS[flags.choice(*OPTIMIZERS)(text)].slots)
 
 
 def tables(text: str) -> tuple[TableSpec, ...]:
     """`ROWSxDIM[:OPTIMIZER],...`"""
-    from paramserver.wire.tables.optimizers import ROW_OPTIMIZERS, row_optimizer
-    from paramserver.wire.tables.spec import described
+    from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, row_optimizer
+    from paramserver.numerics.tables.spec import described
 
     found = []
     for one in text.split(","):

@@ -173,7 +173,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 def _tls_problem(servers: Sequence[str]) -> str:
     """Why TLS fails with the servers; empty unless it fails with all of them."""
-    from paramserver.wire import tls, tls_problems
+    from paramserver.net import tls, tls_problems
 
     problems = [tls_problems.explain(address, tls.certificates(tls.from_environment())) for address in servers]
     return problems[0] if all(problems) else ""

@@ -152,11 +152,11 @@ def elsewhere(parsed: argparse.Namespace) -> tuple[dict[str, Told], list[str]]:
 
 def run(values: flags.Values, problems: list[str]) -> int:
     blas.one_thread()
-    from paramserver.wire.allocator import collect_seldom
+    from paramserver.common.allocator import collect_seldom
 
     collect_seldom()  # before the imports: they make so many objects that lasting ones were walked again and again
+    from paramserver.net.tls import BadCertificates, from_environment
     from paramserver.server.config import NodeConfig
-    from paramserver.wire.tls import BadCertificates, from_environment
 
     files = {flag.key for flag in flags.TLS}
     settings = values.set_ones(key for key in KEYS if key not in files)

@@ -34,7 +34,7 @@ def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, Told], list[s
     it would have set cannot be judged."""
     import tomllib
 
-    from paramserver.wire.textfiles import TextFileError, read_text, typeset
+    from paramserver.common.textfiles import TextFileError, read_text, typeset
 
     try:
         text = read_text(path, BYTES_MAX)

@@ -42,7 +42,7 @@ DIGEST_SHOWN = 12
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "status")
     from paramserver.admin import status
-    from paramserver.wire.errors import Refusal
+    from paramserver.common.errors import Refusal
 
     try:
         answers = status.ask_cluster(values["servers"], blocks=True, timeout_s=values["timeout"])

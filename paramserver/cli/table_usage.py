@@ -10,14 +10,14 @@ from paramserver.cli.text import escape, table
 
 if TYPE_CHECKING:
     from paramserver.admin.status import Answer
-    from paramserver.wire.tables.usage import TableUsage
+    from paramserver.wire.table_usage import TableUsage
 
 HEAD = ("model", "table", "rows", "max rows", "memory", "admitted", "evicted", "filtered", "rejected", "note")
 
 
 def usage(answers: Sequence[Answer]) -> list[TableUsage]:
     from paramserver.admin.status import reached
-    from paramserver.wire.tables.usage import totals
+    from paramserver.wire.table_usage import totals
 
     return totals(group for node in reached(answers) for group in node.groups)
 

@@ -53,8 +53,8 @@ ANSWERS = Flag("--timeout", "how long to wait for the servers", flags.number(0.1
 
 
 def _list(values: flags.Values) -> int:
-    from paramserver.wire.spec import Mode
-    from paramserver.wire.versions import part_name, rests_on
+    from paramserver.model.spec import Mode
+    from paramserver.model.versions import part_name, rests_on
     from paramserver.worker.publish.parts import size_of
 
     with connected(values) as client:

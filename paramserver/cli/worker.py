@@ -130,8 +130,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
     """Adds to `problems` what is wrong with the flags together."""
-    from paramserver.wire.optimizers import OPTIMIZERS
-    from paramserver.wire.spec import RANKS_DEFAULT, codec_named, gradient_codec_named
+    from paramserver.model.spec import RANKS_DEFAULT, codec_named, gradient_codec_named
+    from paramserver.numerics.optimizers import OPTIMIZERS
     from paramserver.worker.data import digits
     from paramserver.worker.data.augment import USUAL, parse_augmentation
     from paramserver.worker.reference.config import TrainConfig, parse_optimizer

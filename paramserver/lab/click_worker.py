@@ -17,8 +17,8 @@ import numpy as np
 import numpy.typing as npt
 
 import paramserver
-from paramserver.wire.checksum import digest
-from paramserver.wire.tables.keys import hashed
+from paramserver.common.checksum import digest
+from paramserver.numerics.tables.keys import hashed
 
 RANKS, FIELDS, DIM, BATCH, HELD_OUT = 2, 8, 8, 256, 4096
 TABLE = paramserver.table(

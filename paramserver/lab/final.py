@@ -16,9 +16,9 @@ import paramserver
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.errors import DeadlinePassed, LabError
+from paramserver.net.identity import ClusterIdentity
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
 from paramserver.wire.block_runs import shard_blocks
-from paramserver.wire.identity import ClusterIdentity
 
 PULL_TIMEOUT_S = 10.0
 SETTLE_TIMEOUT_S = 30.0

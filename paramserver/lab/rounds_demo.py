@@ -20,6 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
 
+from paramserver.common.checksum import digest
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.lab.final import FinalState, Replica, read_final
@@ -27,7 +28,6 @@ from paramserver.lab.patience import Patience
 from paramserver.lab.processes import Child
 from paramserver.lab.records import WholeLines
 from paramserver.lab.rounds_member import LOCAL_STEPS, MODEL
-from paramserver.wire.checksum import digest
 
 SERVERS = 3
 POLL_S = 0.02

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 import paramserver
-from paramserver.wire.spec import RANKS_DEFAULT
+from paramserver.model.spec import RANKS_DEFAULT
 from paramserver.worker.reference.config import TrainConfig
 from paramserver.worker.reference.evaluate import Evaluation, evaluate
 

@@ -27,7 +27,7 @@ from paramserver.lab.patience import Patience
 from paramserver.lab.processes import Child
 from paramserver.lab.records import WholeLines
 from paramserver.lab.rounds_demo import ONE_THREAD, POLL_S, SERVERS
-from paramserver.wire.tables.usage import TableUsage, totals
+from paramserver.wire.table_usage import TableUsage, totals
 
 ACCURACY_MIN = 0.75
 

@@ -16,12 +16,12 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.replica.config import RaftConfig
 from paramserver.consensus.runtime.options import RuntimeOptions, default_raft
 from paramserver.consensus.storage.options import WalOptions
+from paramserver.net.tls import Tls
+from paramserver.net.zones import zone_problems
 from paramserver.server import defaults
 from paramserver.server.catalogue.bootstrap import GROUPS_MAX, NODES_MAX
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.tls import Tls
-from paramserver.wire.zones import zone_problems
 
 LEASE_MS_MIN, LEASE_MS_MAX = 1_000, 3_600_000
 NODE_MAX = 65_535

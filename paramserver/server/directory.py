@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
+from paramserver.common.checksum import crc32c
 from paramserver.consensus.storage.errors import StorageFailed, StorageFull, UnknownFormat
 from paramserver.consensus.storage.interface import FileSystem
 from paramserver.consensus.storage.small_files import read_small, replace_small
 from paramserver.consensus.storage.wal.segments import NO_SPACE
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
 
 HEAD = b"paramserver directory 1\n"
 FILE_BYTES_MAX = 4 << 20

@@ -18,11 +18,11 @@ from paramserver.consensus.storage.identity import Listed, NodeIdentity, load_or
 from paramserver.consensus.storage.interface import FileSystem, Recovery
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.wal import Wal
+from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.server.catalogue.bootstrap import cluster_id, terms
 from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.directory import load as load_directory
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.identity import ClusterIdentity, Metadata
 
 log = logging.getLogger("paramserver")
 

@@ -13,6 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Protocol, TypeAlias
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import CreateOutcome, DeleteOutcome, GroupListener, Refused, StateMachine
@@ -24,7 +25,6 @@ from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups, Hosted
 from paramserver.server.rpc.orders import REPLICA_TIMEOUT_MS
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 
 log = logging.getLogger("paramserver")
 

@@ -16,19 +16,19 @@ from functools import cache
 
 import numpy as np
 
+from paramserver.common.checksum import digest
+from paramserver.model.spec import RANKS_DEFAULT, ModelSpec
+from paramserver.numerics.codecs import SCHEMES, Values, decode, encode
+from paramserver.numerics.norms import norm_of
+from paramserver.numerics.optimizers import KINDS, OptimizerSpec, adagrad, adam, sgd
+from paramserver.numerics.optimizers.interface import Update
+from paramserver.numerics.sum_tree import tree_sum, weighted
+from paramserver.numerics.tables.batches import merged, summed
+from paramserver.numerics.tables.keys import distinct
+from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.rows.store import RowStore
-from paramserver.wire.checksum import digest
-from paramserver.wire.codecs import SCHEMES, Values, decode, encode
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.norms import norm_of
-from paramserver.wire.optimizers import KINDS, OptimizerSpec, adagrad, adam, sgd
-from paramserver.wire.optimizers.interface import Update
-from paramserver.wire.spec import RANKS_DEFAULT, ModelSpec
-from paramserver.wire.tables.batches import merged, summed
-from paramserver.wire.tables.keys import distinct
-from paramserver.wire.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
-from paramserver.wire.tables.spec import TableSpec
-from paramserver.wire.tree import tree_sum, weighted
 
 SUMS = "sums"
 ELASTIC = "elastic"
@@ -45,7 +45,7 @@ MANY_RANKS = "more than 64 ranks"
 SHIFTED_TABLES = "shifted tables"
 ASYNCHRONOUS = ("asp", "ssp")
 SUMS_ANSWER = "b57621db716ba195e39e699a3d23002f"
-"""Of the sum over ranks (`paramserver/wire/tree.py`)."""
+"""Of the sum over ranks (`paramserver/numerics/sum_tree.py`)."""
 ELASTIC_ANSWER = "a1bc093bcad791dc105338323ae62703"
 """Of the same sum over those that are there."""
 KNOWN_COMMANDS = dict.fromkeys(

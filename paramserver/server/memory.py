@@ -13,10 +13,10 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from paramserver.common.allocator import give_back_free_memory
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES
 from paramserver.server.config import FOLLOWER_BEHIND_BYTES, NodeConfig
-from paramserver.wire.allocator import give_back_free_memory
 
 MIB = 1 << 20
 BASE_BYTES = PROCESS_BYTES

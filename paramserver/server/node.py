@@ -32,6 +32,9 @@ from paramserver.consensus.transport.errors import FolderOutdated, FolderReplace
 from paramserver.consensus.transport.nodes import NodeTransport
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.logs import end_process
+from paramserver.model.spec import ModelSpec
+from paramserver.net.channels import open_async_channel
+from paramserver.net.identity import checker
 from paramserver.server import file_limit, memory, node_addresses, supervisor
 from paramserver.server.alarms import Alarms
 from paramserver.server.assembly import Assembly
@@ -76,9 +79,6 @@ from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.start_errors import CannotStart, cannot_bind
 from paramserver.server.table.alarms import full_tables
-from paramserver.wire.channels import open_async_channel
-from paramserver.wire.identity import checker
-from paramserver.wire.spec import ModelSpec
 
 log = logging.getLogger("paramserver")
 

@@ -18,10 +18,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc.aio
 
+from paramserver.common.allocator import give_back_free_memory, keep_memory
+from paramserver.common.polling import BatchingSelector
 from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED, IdentityMismatch, StorageError, UnknownFormat
 from paramserver.consensus.transport.grpc.arguments import server_options
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.logs import log_to_stderr
+from paramserver.net import tls
+from paramserver.numerics import kernels
 from paramserver.server import file_limit, listening
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import CannotUse, Disk, filesystem_for
@@ -35,9 +39,6 @@ from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
 from paramserver.server.start_errors import CannotStart, bind
 from paramserver.text import escape
-from paramserver.wire import kernels, tls
-from paramserver.wire.allocator import give_back_free_memory, keep_memory
-from paramserver.wire.polling import BatchingSelector
 
 log = logging.getLogger("paramserver")
 

@@ -30,7 +30,7 @@ from typing import Any, NoReturn, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.listing import listed
+from paramserver.common.listing import listed
 from paramserver.worker.publish.subscriber import Weights
 from paramserver.worker.publish.table_readers import TableReaders
 

@@ -1,1 +1,1 @@
-"""What both ends agree on: dtypes, shapes, layout, codecs, frames."""
+"""What workers and servers send each other: frames, protobuf conversions, and the limits that both check."""

@@ -15,12 +15,14 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.model.spec import BLOCK_TENSORS_MAX, STEP_MAX
+from paramserver.numerics import gradient_codecs
+from paramserver.numerics.codecs import Codec, check_bound
+from paramserver.numerics.norms import NO_NORM, is_norm
+from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, GradientCodec
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire import gradient_codecs
-from paramserver.wire.codecs import Codec, check_bound
-from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.protos import enum_value
-from paramserver.wire.spec import BLOCK_BYTES_MAX, BLOCK_TENSORS_MAX, RANKS_MAX, GradientCodec
 
 PROTOCOL = 1
 """`PushHello.protocol`."""
@@ -31,13 +33,9 @@ MESSAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + HEADER_BYTES_MAX + 16
 """Bound for gRPC's receive limit on the hot path."""
 NEXT_WEIGHTS_PART = 255
 """The `part` of a checkpoint that holds a block's weights after an unfinished step. It is sent last."""
-STEP_MAX = 2**62
-"""Steps, versions, views and epochs stay below: no sum of two of them overflows anywhere."""
 SCALARS_MAX = 1 + BLOCK_TENSORS_MAX + RANKS_MAX
 """Numbers that a block keeps alongside its arrays. With parameter groups: a norm, and a count per tensor. In
 asynchronous training also a clock per rank."""
-SKIPPED, NO_NORM = -1.0, -2.0
-"""In place of a gradient's norm: the step is skipped; no norm was computed."""
 IDENTITY_BYTES = 16
 """Of a cluster id."""
 
@@ -326,10 +324,6 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
 
 def mask_bytes(mask: int) -> bytes:
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
-
-
-def is_norm(value: float) -> bool:
-    return 0 <= value < math.inf or value in (SKIPPED, NO_NORM)
 
 
 def _norm(header: Any) -> float:

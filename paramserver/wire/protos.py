@@ -11,20 +11,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, TypeVar
 
+from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
+from paramserver.model.spec import BLOCK_BYTES_DEFAULT, DType, Mode, ModelSpec, NonFinite, Reduction, TensorSpec
+from paramserver.numerics.optimizers import KINDS, OPTIMIZERS, OptimizerSpec
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Codec
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal, invalid, refuse_problems
-from paramserver.wire.optimizers import KINDS, OPTIMIZERS, OptimizerSpec
-from paramserver.wire.spec import (
-    BLOCK_BYTES_DEFAULT,
-    Codec,
-    DType,
-    Mode,
-    ModelSpec,
-    NonFinite,
-    Reduction,
-    TensorSpec,
-)
-from paramserver.wire.tables.spec import TableSpec
 
 E = TypeVar("E")
 

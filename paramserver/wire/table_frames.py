@@ -15,12 +15,12 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.codecs import Codec, first_beyond
-from paramserver.wire.layout import FLOAT
-from paramserver.wire.spec import BLOCK_BYTES_MIN, TABLES_MAX
-from paramserver.wire.tables.batches import Batch, rows_in
-from paramserver.wire.tables.keys import HASH, Hashes, check_hashes, unhashed
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.model.spec import BLOCK_BYTES_MIN, TABLES_MAX
+from paramserver.numerics.codecs import Codec, first_beyond
+from paramserver.numerics.tables.batches import Batch, rows_in
+from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes, unhashed
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT
 
 STEP_BYTES_MAX = 256 << 20
 """The keys and gradients of the distinct rows that one rank may push per step, over all tables."""

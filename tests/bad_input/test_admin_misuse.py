@@ -10,8 +10,10 @@ from typing import Any
 import grpc
 import pytest
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import Configuration, Home
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.net.channels import open_channel
 from paramserver.server.catalogue.placement.administration import (
     AddNode,
     Administration,
@@ -25,8 +27,6 @@ from paramserver.server.catalogue.placement.administration import (
 )
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from paramserver.wire.channels import open_channel
-from paramserver.wire.errors import Refusal
 from tests.process.small import SMALL
 from tests.unit import skipping
 from tests.unit.catalogue.shape import FakeCluster

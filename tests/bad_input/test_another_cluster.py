@@ -12,11 +12,11 @@ import pytest
 
 import paramserver
 from paramserver.admin.requests import Admin, Refused
+from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.lab.cluster import Cluster
+from paramserver.net.channels import open_channel
+from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.channels import open_channel
-from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
-from paramserver.wire.identity import ClusterIdentity, Metadata
 from tests.process.small import SMALL
 
 METHODS = [

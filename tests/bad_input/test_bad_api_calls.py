@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import sgd
 from paramserver.server.catalogue.models.mismatch import mismatch
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.spec import ModelSpec, TensorSpec
 from paramserver.worker import errors
 from paramserver.worker.client import Client
 from paramserver.worker.model import Model

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, decode_block, decode_push, encode_push, join_frame
 from tests.unit.seeded import SEEDED
 

@@ -11,7 +11,9 @@ import grpc
 import numpy as np
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.net.channels import open_channel
 from paramserver.server.rpc import pull as pull_module
 from paramserver.server.rpc.calls import UNARY_BYTES_MAX
 from paramserver.server.rpc.limits import Limits
@@ -19,8 +21,6 @@ from paramserver.server.rpc.pull import Puller
 from paramserver.server.shard.reads import BlockRead
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from paramserver.wire.channels import open_channel
-from paramserver.wire.errors import Reason, Refusal
 from tests.process.raw_client import BLOCK_ELEMENTS, Client, detail, spec
 from tests.unit.rpc.test_rpc_reads import World
 from tests.unit.shard.kit import MODEL, PLACEMENT, started

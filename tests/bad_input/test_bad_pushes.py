@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import ReadIndex, Refused
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, encode
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.model.spec import NonFinite
+from paramserver.numerics.codecs import Codec, encode
 from paramserver.wire.frames import PushFrame, PushKind
-from paramserver.wire.spec import NonFinite
 from tests.unit.shard.kit import PLACEMENT, Node, Rank, expected_weights, hello, same_bits, started
 
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.errors import Refusal
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import adam, momentum, sgd
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Refusal
-from paramserver.wire.optimizers import adam, momentum, sgd
 from paramserver.wire.protos import spec_to_proto, valid_spec_from_proto
-from paramserver.wire.spec import ModelSpec, TensorSpec
 
 
 def message(**change: Any) -> Any:

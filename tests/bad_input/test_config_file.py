@@ -32,7 +32,7 @@ def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProc
     """In this process, since it starts nothing."""
     words = ["server", "--check-config", "--config", str(path), *flags]
     out, err = io.StringIO(), io.StringIO()
-    collector = mock.patch("paramserver.wire.allocator.collect_seldom")  # that of the tests stays as it is
+    collector = mock.patch("paramserver.common.allocator.collect_seldom")  # that of the tests stays as it is
     with collector, mock.patch.dict(os.environ, variables), redirect_stdout(out), redirect_stderr(err):
         code = main(words)
     return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())

@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.net.channels import open_channel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from paramserver.wire.channels import open_channel
 from tests.process.raw_client import BLOCK_ELEMENTS, Client, block_of, detail, spec
 
 BLOCKS = 6

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli import flags
+from paramserver.numerics.codecs import SCHEMES
+from paramserver.numerics.optimizers import OPTIMIZERS
+from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.server.catalogue import commands as catalogue_commands
 from paramserver.server.known_answers import KNOWN_TO_ALL
 from paramserver.server.shard import commands as shard_commands
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.codecs import SCHEMES
-from paramserver.wire.optimizers import OPTIMIZERS
-from paramserver.wire.spec import Codec, GradientCodec
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/internals/extending.md").read_text()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 
-from paramserver.wire.optimizers import OPTIMIZERS
+from paramserver.numerics.optimizers import OPTIMIZERS
 from tools import api
 
 ENTRIES = list(api.entries())

@@ -4,7 +4,7 @@ import ast
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PLACE = "paramserver/wire/channels.py"
+PLACE = "paramserver/net/channels.py"
 MAKERS = {"insecure_channel", "secure_channel"}
 FOLDERS = ("benchmarks", "consensus", "examples", "paramserver", "tests", "tools", "worker")
 
@@ -38,4 +38,4 @@ def test_an_opening_is_noticed() -> None:
     assert openings("import grpc.aio\nopen = grpc.aio.secure_channel")
     assert openings("from grpc.aio import insecure_channel")
     assert openings("CODE = 'import grpc; grpc.insecure_channel(1)'")
-    assert not openings("from paramserver.wire.channels import open_channel\nopen_channel('a:1')")
+    assert not openings("from paramserver.net.channels import open_channel\nopen_channel('a:1')")

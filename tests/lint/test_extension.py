@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.wire import kernels
-from paramserver.wire.kernels import build
+from paramserver.numerics import kernels
+from paramserver.numerics.kernels import build
 
 ROOT = Path(__file__).resolve().parents[2]
 

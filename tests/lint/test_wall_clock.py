@@ -27,7 +27,7 @@ ALLOWED = {
     "paramserver/admin/backup.py": "raises lock tokens by the time since a backup",
     "paramserver/admin/backup_folder.py": "dates backups",
     "paramserver/server/security/clock.py": "access tokens end at a date",
-    "paramserver/wire/tls_chain.py": "shows the time when a certificate is out of date",
+    "paramserver/net/tls_chain.py": "shows the time when a certificate is out of date",
     "paramserver/server/security/expiry.py": "certificates end at a date",
 }
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import InvalidRequirement, Requirement
 
-from paramserver.wire.kernels.build import binary_name
+from paramserver.numerics.kernels.build import binary_name
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = {"paramserver": "paramserver", "consensus": "paramserver/consensus", "worker": "paramserver/worker"}
@@ -51,7 +51,9 @@ def test_wheel_contents(wheel: zipfile.ZipFile) -> None:
     info = entry_points.split("/")[0]
     shipped = {name for name in names if name.split("/")[0] != info}
     assert {name.split("/")[0] for name in shipped} == {"paramserver"}
-    assert [name for name in shipped if not name.endswith(SUFFIXES)] == [f"paramserver/wire/kernels/{binary_name()}"]
+    assert [name for name in shipped if not name.endswith(SUFFIXES)] == [
+        f"paramserver/numerics/kernels/{binary_name()}"
+    ]
     assert "-cp311-abi3-" in (wheel.filename or "")
     assert "paramserver/py.typed" in shipped
     assert any(name.startswith(f"{info}/") and name.endswith("LICENSE") for name in names)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.wire import identity
+from paramserver.net import identity
 
 NAME = "another_cluster_obeyed"
 HAZARD = "41: what is gone reaches what came after it under the same name or address"

@@ -2,8 +2,8 @@
 
 import pytest
 
+from paramserver.numerics.types import Flat
 from paramserver.server.shard.state import Shard
-from paramserver.wire.layout import Flat
 
 NAME = "loaded_without_optimizer"
 HAZARD = "37: in the form of a checkpoint: half of a model's state is of its step, half of its first (M1)"

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import pytest
 
+from paramserver.numerics.tables.keys import Hashes
+from paramserver.numerics.types import Flat
 from paramserver.server.table.shard import TableShard
-from paramserver.wire.layout import Flat
-from paramserver.wire.tables.keys import Hashes
 
 NAME = "lookup_sees_half_a_step"
 HAZARD = "37: a lookup has some rows before a step and some after it (T3)"

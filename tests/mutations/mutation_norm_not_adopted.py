@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.wire.norms import combined
+from paramserver.numerics.norms import combined
 from paramserver.worker.push.control import ANY_VIEW, StepControl
 
 NAME = "norm_not_adopted"

@@ -2,9 +2,9 @@
 
 import pytest
 
+from paramserver.numerics.codecs import Values
+from paramserver.numerics.sum_tree import weighted
 from paramserver.server.shard import open_sum
-from paramserver.wire.codecs import Values
-from paramserver.wire.tree import weighted
 
 NAME = "weight_counted_twice"
 HAZARD = "38: in another form: a mean over other weights than those that group 0 decided (E5)"

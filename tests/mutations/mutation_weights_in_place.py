@@ -2,8 +2,8 @@
 
 import pytest
 
+from paramserver.numerics.types import Flat
 from paramserver.server.shard.state import Published, Shard
-from paramserver.wire.layout import Flat
 
 NAME = "weights_in_place"
 HAZARD = "37: weights overwritten in place"

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason
 from paramserver.consensus.core.interface import EntryKind
 from paramserver.server.catalogue import commands, sessions
 from paramserver.server.catalogue.commands import ClaimRank, ClientCommand, CreateModel, Envelope, OpenSession
@@ -16,8 +18,6 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import ANSWERS_MAX, Answer
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Duplicate, Updated
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason
 from tests.unit.catalogue.test_catalogue_machine import GROUPS, Driver, secret, spec
 from tests.unit.core.harness import AppendRequest, Cluster, Host
 from tests.unit.shard.kit import as_entry, model_spec, opening_commands, update_command

@@ -22,7 +22,7 @@ from typing import BinaryIO
 
 from paramserver.lab.chaos.reference import ONE_THREAD
 from paramserver.lab.processes import Process, spawn, tied
-from paramserver.wire import kernels
+from paramserver.numerics import kernels
 
 ROOT = Path(__file__).resolve().parents[2]
 MODULES = ("paramserver", "benchmarks.", "tests.process.")

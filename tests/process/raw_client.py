@@ -14,12 +14,12 @@ import grpc
 import numpy as np
 
 from paramserver.admin import status
+from paramserver.common.checksum import crc32c
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.patience import Patience
+from paramserver.net.channels import open_channel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from paramserver.wire.channels import open_channel
-from paramserver.wire.checksum import crc32c
 
 BLOCK_BYTES = 4096
 BLOCK_ELEMENTS = BLOCK_BYTES // 4

@@ -23,8 +23,8 @@ from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
-from paramserver.wire.tls import ACCESS_TOKEN
-from paramserver.wire.versions import part_name
+from paramserver.model.versions import part_name
+from paramserver.net.tls import ACCESS_TOKEN
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
 from tests.process.training import PATIENT_S

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
+from paramserver.common.checksum import digest
 from paramserver.lab import records
 from paramserver.lab.chaos import reference
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.final import find_model, read_final
-from paramserver.wire.checksum import digest
 from tests.process.small import SMALL
 from tests.process.training import MODEL, PATIENT_S, RANKS, SEED, Training
 

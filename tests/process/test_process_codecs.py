@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.common.checksum import crc32c
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.final import read_final
 from paramserver.lab.simulation.reference import rounded
+from paramserver.numerics.codecs import Codec, decode, floats
+from paramserver.numerics.gradient_codecs import encode, received
+from paramserver.numerics.types import GradientCodec
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, decode, floats
-from paramserver.wire.gradient_codecs import encode, received
-from paramserver.wire.spec import GradientCodec
 from tests.process.raw_client import Client
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S

@@ -11,7 +11,7 @@ import pytest
 import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.final import read_final
-from paramserver.wire import kernels
+from paramserver.numerics import kernels
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 

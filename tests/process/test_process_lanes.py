@@ -19,8 +19,8 @@ from paramserver.admin import status
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
-from paramserver.wire import lanes
-from paramserver.wire.lanes import Lane, Offer
+from paramserver.net import lanes
+from paramserver.net.lanes import Lane, Offer
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 

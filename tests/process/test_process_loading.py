@@ -11,7 +11,7 @@ import pytest
 import paramserver
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster
-from paramserver.wire.spec import float32
+from paramserver.numerics.types import float32
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 

@@ -20,7 +20,7 @@ from paramserver import aio
 from paramserver.cli import entry
 from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
 from paramserver.lab.cluster import Cluster
-from paramserver.wire.versions import PARTS
+from paramserver.model.versions import PARTS
 from paramserver.worker.push.engine import Engine
 from tests.process.training import CALM
 

@@ -13,9 +13,9 @@ import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster
+from paramserver.net import lanes
+from paramserver.net.lanes import Lane, LaneBroken, Offer
 from paramserver.server.catalogue.leader import HOLD_MS
-from paramserver.wire import lanes
-from paramserver.wire.lanes import Lane, LaneBroken, Offer
 from paramserver.worker.publish.held import Held
 from paramserver.worker.pull import blocks
 from paramserver.worker.transport.pull_lanes import PullLane

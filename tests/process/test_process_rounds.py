@@ -17,10 +17,10 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.common.errors import Refusal
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
-from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import PushKind
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tensors import Tensors

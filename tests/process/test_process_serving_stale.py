@@ -17,7 +17,7 @@ from paramserver.admin.requests import Admin
 from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.lab.ports import ReservedPorts
-from paramserver.wire.tls import ACCESS_TOKEN
+from paramserver.net.tls import ACCESS_TOKEN
 from tests.process.small import SMALL
 from tests.process.test_process_serving import await_ready, posted, serve
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags

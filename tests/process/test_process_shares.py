@@ -16,12 +16,12 @@ import pytest
 import paramserver
 from paramserver.admin import certificates
 from paramserver.admin.requests import Admin
+from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.net.channels import open_channel
+from paramserver.net.tls import ACCESS_TOKEN, certificates_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from paramserver.wire.channels import open_channel
-from paramserver.wire.errors import ERROR_METADATA_KEY, Refusal
-from paramserver.wire.tls import ACCESS_TOKEN, certificates_of
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
 

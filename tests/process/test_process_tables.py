@@ -12,7 +12,7 @@ import paramserver
 from paramserver import aio, errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.simulation.table_reference import ReferenceTable
-from paramserver.wire.tables.keys import hashed, unhashed
+from paramserver.numerics.tables.keys import hashed, unhashed
 from paramserver.worker.tables import gradient
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM

@@ -23,10 +23,10 @@ from paramserver.admin import certificates, status
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
+from paramserver.net.channels import open_channel
+from paramserver.net.tls import ENVIRONMENT, Tls, certificates_of
 from paramserver.server.security.clock import READ_CLOCK
-from paramserver.wire.channels import open_channel
 from paramserver.wire.frames import BlockFrame
-from paramserver.wire.tls import ENVIRONMENT, Tls, certificates_of
 from paramserver.worker.transport.pull_lanes import PullLane
 from tests.process.small import SMALL
 

@@ -22,11 +22,11 @@ from paramserver.admin.requests import Admin, Refused
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
+from paramserver.net.channels import open_channel
+from paramserver.net.tls import ACCESS_TOKEN, Tls, certificates_of
 from paramserver.server.config import TOKEN_TRUST_MS_MIN
 from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.channels import open_channel
-from paramserver.wire.tls import ACCESS_TOKEN, Tls, certificates_of
 from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, await_said, environment, files, flags

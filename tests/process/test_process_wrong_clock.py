@@ -9,8 +9,8 @@ import pytest
 import paramserver
 from paramserver.admin import certificates, status
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.wire.channels import open_channel
-from paramserver.wire.tls import ACCESS_TOKEN, certificates_of
+from paramserver.net.channels import open_channel
+from paramserver.net.tls import ACCESS_TOKEN, certificates_of
 from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags

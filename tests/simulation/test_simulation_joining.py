@@ -7,10 +7,10 @@ from collections import Counter
 
 import pytest
 
+from paramserver.common.errors import Reason
 from paramserver.lab.simulation.campaign import COUNTING, ELASTIC, RECIPE, SYSTEM, TABLES, run_one
 from paramserver.server.shard.aggregation import GradientAggregator
 from paramserver.server.shard.streams import StreamState
-from paramserver.wire.errors import Reason
 from paramserver.worker.push.engine import Engine
 
 RUNS = [

@@ -12,7 +12,7 @@ import pytest
 from paramserver.lab.simulation.campaign import RECIPE, draw_case, run_one
 from paramserver.lab.simulation.recipe import RecipeLoad
 from paramserver.lab.simulation.system import run_load
-from paramserver.wire.optimizers import Replace
+from paramserver.numerics.optimizers import Replace
 
 OTHER_GRADIENTS = "blocks with other gradients than the step's first"
 OTHER_RANKS = "blocks with other ranks than the step's first"

@@ -20,12 +20,12 @@ from benchmarks import overload
 from benchmarks.overload import QUICK_FLAGS, QUICK_NICE, counted, tell
 from benchmarks.overloads.flood import Seen
 from benchmarks.overloads.watch import changes, slope
+from paramserver.common.errors import Reason, Refusal
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.priority import NICE
+from paramserver.net.channels import open_channel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from paramserver.wire.channels import open_channel
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.worker.transport.retry import RETRIES_AT_ONCE, RETRIES_PER_S
 from tests.process.raw_client import Client, Stream
 

@@ -18,13 +18,14 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire import clocks
+from paramserver.model import clocks
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import floats
+from paramserver.numerics.tables.pages import Page
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.block_runs import runs_of
-from paramserver.wire.codecs import floats
-from paramserver.wire.layout import FLOAT, Flat, Layout
 from paramserver.wire.records import Record
-from paramserver.wire.tables.pages import Page
-from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.checkpoint.contents import Unfinished, initial_scalars
 from paramserver.worker.checkpoint.file_flat import AnyFlat, FlatSpool, is_large
 from paramserver.worker.checkpoint.tables import SavedTable, spooled

@@ -23,17 +23,18 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.common.checksum import digest
+from paramserver.common.listing import listed
+from paramserver.model.clocks import Clocks
+from paramserver.model.grouped_update import first_scalars
+from paramserver.model.layout import Layout
+from paramserver.model.runs import names_of
+from paramserver.model.spec import Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
+from paramserver.numerics.optimizers import KINDS, OptimizerSpec
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Codec
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of
-from paramserver.wire.checksum import digest
-from paramserver.wire.clocks import Clocks
-from paramserver.wire.layout import FLOAT, Layout
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import KINDS, OptimizerSpec
-from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.records import Record
-from paramserver.wire.runs import names_of
-from paramserver.wire.spec import Codec, Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
-from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.checkpoint.file_arrays import AnyArray, FileArray
 from paramserver.worker.checkpoint.file_flat import AnyFlat, array_of, flat_of, tensors_of
 from paramserver.worker.checkpoint.tables import SavedTable, verified

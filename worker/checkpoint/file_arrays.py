@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from paramserver.wire.scratch_file import SYNC_BYTES, ScratchFile
+from paramserver.common.scratch_file import SYNC_BYTES, ScratchFile
 from paramserver.worker.errors import CheckpointError
 
 SLICE_BYTES = 4 << 20

@@ -12,8 +12,9 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.scratch_file import ScratchFile
+from paramserver.common.scratch_file import ScratchFile
+from paramserver.model.layout import Layout
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.checkpoint.file_arrays import AnyArray, FileArray
 from paramserver.worker.errors import CheckpointError
 

@@ -21,8 +21,8 @@ from typing import Any, BinaryIO, cast
 
 import numpy as np
 
-from paramserver.wire.file_names import sibling
-from paramserver.wire.layout import FLOAT
+from paramserver.common.file_names import sibling
+from paramserver.numerics.types import FLOAT
 from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, weights_of
 from paramserver.worker.checkpoint.file_arrays import (
     FileArray,

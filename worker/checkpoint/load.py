@@ -17,10 +17,11 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.model.layout import Layout
+from paramserver.numerics.tables.pages import Page
+from paramserver.numerics.types import Flat
 from paramserver.wire.frames import NEXT_WEIGHTS_PART
-from paramserver.wire.layout import Flat, Layout
 from paramserver.wire.records import Record
-from paramserver.wire.tables.pages import Page
 from paramserver.worker.checkpoint import shared_state
 from paramserver.worker.checkpoint.contents import Checkpoint, Unfinished
 from paramserver.worker.checkpoint.tables import SavedTable

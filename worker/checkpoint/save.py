@@ -15,7 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from paramserver.wire.layout import Flat, Layout
+from paramserver.model.layout import Layout
+from paramserver.numerics.types import Flat
 from paramserver.wire.records import Record
 from paramserver.worker.checkpoint.blocks import BlockReader, Blocks, ReadTable
 from paramserver.worker.checkpoint.contents import Checkpoint

@@ -12,11 +12,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from paramserver.wire.companions import store_of
-from paramserver.wire.layout import FLOAT, Layout
-from paramserver.wire.optimizers import Replace
+from paramserver.model.companions import store_of
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode
+from paramserver.numerics.optimizers import Replace
+from paramserver.numerics.types import FLOAT
 from paramserver.wire.records import Record
-from paramserver.wire.spec import Mode
 from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
 from paramserver.worker.checkpoint.save import PinnedTooFar, Saver
 from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant

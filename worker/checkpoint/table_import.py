@@ -13,11 +13,11 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.listing import listed
-from paramserver.wire.tables.keys import Keys, buckets_of, hashed
-from paramserver.wire.tables.pages import PAGE_BYTES
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.common.listing import listed
+from paramserver.numerics.tables.keys import Keys, buckets_of, hashed
+from paramserver.numerics.tables.pages import PAGE_BYTES
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.checkpoint.file_arrays import FileArray, open_safetensors
 from paramserver.worker.checkpoint.files import SAFETENSORS, TEXT
 from paramserver.worker.checkpoint.tables import DIGESTS, KEYS, TABLES, WEIGHTS, array_name

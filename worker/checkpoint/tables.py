@@ -15,12 +15,12 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.layout import FLOAT
-from paramserver.wire.spec import ModelSpec
-from paramserver.wire.tables.keys import hashed, unhashed
-from paramserver.wire.tables.optimizers import slot_columns
-from paramserver.wire.tables.pages import PAGE_BYTES, STEP, Page
-from paramserver.wire.tables.spec import COUNTERS_PER_BLOCK, ROWS_MAX, TableSpec, described
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.tables.keys import hashed, unhashed
+from paramserver.numerics.tables.optimizers import slot_columns
+from paramserver.numerics.tables.pages import PAGE_BYTES, STEP, Page
+from paramserver.numerics.tables.spec import COUNTERS_PER_BLOCK, ROWS_MAX, TableSpec, described
+from paramserver.numerics.types import FLOAT
 from paramserver.worker.checkpoint.file_arrays import FileArray, Spool
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.tables.arrays import check_names

@@ -7,11 +7,11 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator, Sequence
 
+from paramserver.common.errors import Refusal
+from paramserver.common.listing import listed
+from paramserver.model.spec import RANKS_DEFAULT
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.awaited import awaited
-from paramserver.wire.errors import Refusal
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import RANKS_DEFAULT
 from paramserver.worker.transport.network import Method, Network
 
 log = logging.getLogger("paramserver")

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of, shard_blocks
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.layout import Layout
 from paramserver.wire.protos import View, check_spec_size, spec_from_proto, spec_to_proto, view_from_proto
-from paramserver.wire.spec import ModelSpec
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Routes

@@ -1,21 +1,14 @@
-"""Finds and deletes the companions of a model (`paramserver/wire/companions.py`)."""
+"""Finds and deletes the companions of a model (`paramserver/model/companions.py`)."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
 
-from paramserver.wire.companions import Companion, companion
-from paramserver.wire.optimizers import Replace
-from paramserver.wire.spec import (
-    SMALL_MODEL_BYTES,
-    Mode,
-    NonFinite,
-    Reduction,
-    composed,
-    optimizer_fields,
-    usual_block_bytes,
-)
+from paramserver.common.names import composed
+from paramserver.model.companions import Companion, companion
+from paramserver.model.spec import SMALL_MODEL_BYTES, Mode, NonFinite, Reduction, optimizer_fields, usual_block_bytes
+from paramserver.numerics.optimizers import Replace
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary
 from paramserver.worker.errors import NotFound
 from paramserver.worker.spec import Spec

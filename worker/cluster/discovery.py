@@ -14,12 +14,12 @@ import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from paramserver.common.errors import Reason, Refusal, shown
+from paramserver.common.listing import listed
+from paramserver.net.identity import ClusterIdentity, Metadata
+from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
+from paramserver.net.zones import zone_problems
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal, shown
-from paramserver.wire.identity import ClusterIdentity, Metadata
-from paramserver.wire.listing import listed
-from paramserver.wire.one_cluster import addresses_of, identity_of, one_cluster
-from paramserver.wire.zones import zone_problems
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.errors import Unavailable
 from paramserver.worker.transport.network import Method, Network

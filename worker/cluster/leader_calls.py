@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Route, Routes
 from paramserver.worker.transport.network import Method, Network

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from typing import Any
 
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.transport.network import Method, Network, PushMethod, PushStream

@@ -5,11 +5,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.common.listing import listed
+from paramserver.model.spec import Mode
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.listing import listed
 from paramserver.wire.records import RUN_KEY, Record
-from paramserver.wire.spec import Mode
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 
-from paramserver.wire.runs import are_fragments, fragment_name
-from paramserver.wire.spec import NAME_CHARACTERS_MAX, Mode
+from paramserver.common.names import NAME_CHARACTERS_MAX
+from paramserver.model.runs import are_fragments, fragment_name
+from paramserver.model.spec import Mode
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.errors import FailedPrecondition, NotFound
 

@@ -26,9 +26,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from paramserver.wire.file_names import sibling
-from paramserver.wire.spec import composed
-from paramserver.wire.textfiles import TextFileError, decoded
+from paramserver.common.file_names import sibling
+from paramserver.common.names import composed
+from paramserver.common.textfiles import TextFileError, decoded
 from paramserver.worker.errors import SessionFileError
 
 log = logging.getLogger("paramserver")

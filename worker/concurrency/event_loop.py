@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from paramserver.wire.polling import BatchingSelector
+from paramserver.common.polling import BatchingSelector
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.callbacks import Callbacks
 from paramserver.worker.errors import Closed

@@ -12,7 +12,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from paramserver.wire.listing import listed
+from paramserver.common.listing import listed
 from paramserver.worker.data import delimited
 from paramserver.worker.data.delimited import BLANK, Row, trimmed
 from paramserver.worker.errors import InvalidArgument

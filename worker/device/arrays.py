@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.codecs import Codec, encode
-from paramserver.wire.listing import listed
+from paramserver.common.listing import listed
+from paramserver.numerics.codecs import Codec, encode
 from paramserver.worker.device.dlpack import Exchange
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import DeviceFailed, InvalidArgument

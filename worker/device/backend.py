@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.codecs import Codec
+from paramserver.numerics.codecs import Codec
 
 Array = Any
 """An array of the device."""

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.codecs import Codec
+from paramserver.numerics.codecs import Codec
 from paramserver.worker.device import kernels
 from paramserver.worker.device.arrays import array_of, cupy_of, floats_of, on_cuda
 from paramserver.worker.device.backend import Array, HostArray, Stream

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire import codecs
-from paramserver.wire.codecs import Codec
+from paramserver.numerics import codecs
+from paramserver.numerics.codecs import Codec
 from paramserver.worker.device.arrays import array_of, floats_of
 from paramserver.worker.device.backend import HostArray
 

@@ -10,8 +10,9 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from paramserver.wire.codecs import Codec, Encoded
-from paramserver.wire.layout import FLOAT, Layout
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Codec, Encoded
+from paramserver.numerics.types import FLOAT
 from paramserver.worker.device.backend import Array, Backend
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.tensors import NO_VERSION, StagedWeights

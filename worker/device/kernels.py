@@ -1,7 +1,7 @@
 """The kernels that run on a GPU, as CUDA C.
 
 Owns their source, and the sizes that it and its callers must agree on. Invariants: a kernel writes the bits that
-`paramserver.wire.codecs` and `Layout.flatten` would, but for the payload of a NaN, which CUDA's arithmetic does not
+`paramserver.numerics.codecs` and `Layout.flatten` would, but for the payload of a NaN, which CUDA's arithmetic does not
 keep. Codecs are whole-number arithmetic on the floats' bits, so no option of a compiler changes them; what `gather` and
 `scatter` compute (one conversion, one multiplication) is written as PTX, for CuPy compiles everything with -ftz=true,
 which makes zeros of denormals in all arithmetic that the compiler writes. No kernel shares memory between threads or
@@ -16,7 +16,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.codecs import Codec
+from paramserver.numerics.codecs import Codec
 
 THREADS = 256
 """Of a block of threads."""

@@ -15,9 +15,10 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.codecs import Codec, Encoded, Values
-from paramserver.wire.layout import FLOAT, Layout
-from paramserver.wire.listing import listed
+from paramserver.common.listing import listed
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Codec, Encoded, Values
+from paramserver.numerics.types import FLOAT
 from paramserver.worker.device.backend import Array, Backend, Group, Stream
 from paramserver.worker.device.kernels import LIMITS, NOTHING
 from paramserver.worker.errors import DeviceFailed, InvalidArgument

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.model.layout import Layout
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.device.backend import Array, Backend
 from paramserver.worker.device.incoming import PIECE_ELEMENTS
 

@@ -19,8 +19,8 @@ from flwr.common import log
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.spec import NonFinite
+from paramserver.common.checksum import digest
+from paramserver.model.spec import NonFinite
 from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken

@@ -20,7 +20,7 @@ import numpy as np
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import Strategy
 
-from paramserver.wire.checksum import digest
+from paramserver.common.checksum import digest
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.flower.values import difference, dumps, loads
 

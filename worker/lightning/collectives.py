@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from lightning.fabric.utilities.apply_func import apply_to_collection
 
-from paramserver.wire.optimizers import sgd
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.model import Model

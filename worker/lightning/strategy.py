@@ -24,7 +24,7 @@ from lightning.pytorch.utilities.data import has_len_all_ranks
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
-from paramserver.wire.checksum import digest
+from paramserver.common.checksum import digest
 from paramserver.worker.client import Client
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment

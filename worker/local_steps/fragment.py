@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from paramserver.wire.spec import ModelSpec, NonFinite
+from paramserver.model.spec import ModelSpec, NonFinite
 from paramserver.worker import errors
 from paramserver.worker.futures import Future
 from paramserver.worker.local_steps.replica import Values

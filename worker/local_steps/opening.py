@@ -14,11 +14,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.runs import FROZEN_PREFIX
-from paramserver.wire.spec import Mode, ModelSpec, TensorSpec
+from paramserver.common.checksum import digest
+from paramserver.common.listing import listed
+from paramserver.model.runs import FROZEN_PREFIX
+from paramserver.model.spec import Mode, ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 from paramserver.worker.local_steps.replica import Entry, Replica, Role

@@ -17,10 +17,10 @@ from typing import Any, cast
 
 import numpy as np
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.listing import listed
-from paramserver.wire.runs import fragment_name
-from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.common.checksum import digest
+from paramserver.common.listing import listed
+from paramserver.model.runs import fragment_name
+from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.worker.arguments import given_fields
 from paramserver.worker.client import Client, connect
 from paramserver.worker.errors import InvalidArgument

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from paramserver.wire.optimizers import EXPECTED, OptimizerSpec, momentum
-from paramserver.wire.spec import WEIGHT_MAX
+from paramserver.model.spec import WEIGHT_MAX
+from paramserver.numerics.optimizers import EXPECTED, OptimizerSpec, momentum
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.spec import check_name, rounds
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from paramserver.wire.spec import ModelSpec
+from paramserver.model.spec import ModelSpec
 from paramserver.worker import errors
 from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
 from paramserver.worker.local_steps.replica import Divisible

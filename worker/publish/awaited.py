@@ -17,7 +17,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.errors import Cancelled, DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.futures import Future, settled

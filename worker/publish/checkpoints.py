@@ -17,8 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import NonFinite
+from paramserver.common.listing import listed
+from paramserver.model.spec import NonFinite
 from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError, ProtocolError
 from paramserver.worker.publish.compression import KEY, decompress
 from paramserver.worker.publish.contents import Contents, checked, written

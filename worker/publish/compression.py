@@ -16,9 +16,9 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.layout import FLOAT
-from paramserver.wire.spec import NonFinite
+from paramserver.common.checksum import digest
+from paramserver.model.spec import NonFinite
+from paramserver.numerics.types import FLOAT
 from paramserver.worker import errors
 from paramserver.worker.device.arrays import widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError

@@ -18,11 +18,12 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.codecs import Codec, Encoded, encode, finite
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import NAME_CHARACTERS_MAX, TENSORS_MAX, NonFinite
+from paramserver.common.checksum import digest
+from paramserver.common.listing import listed
+from paramserver.common.names import NAME_CHARACTERS_MAX
+from paramserver.model.spec import TENSORS_MAX, NonFinite
+from paramserver.numerics.codecs import Codec, Encoded, encode, finite
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker import errors
 from paramserver.worker.device.arrays import bits_of, check_plain, widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError

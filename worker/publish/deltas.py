@@ -16,7 +16,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.layout import FLOAT, Flat
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.errors import ProtocolError
 
 Words: TypeAlias = npt.NDArray[np.uint16]

@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paramserver.wire.file_names import sibling
+from paramserver.common.file_names import sibling
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import INDEX, TORCH
 from paramserver.worker.publish.hugging_face import CONFIG, safetensors_file, with_dtype

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.layout import FLOAT, Flat
+from paramserver.common.checksum import digest
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.errors import ProtocolError
 from paramserver.worker.publish.contents import Contents
 from paramserver.worker.publish.deltas import Delta

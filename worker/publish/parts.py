@@ -20,9 +20,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.spec import NonFinite
-from paramserver.wire.versions import PARTS, part_name
+from paramserver.common.checksum import digest
+from paramserver.model.spec import NonFinite
+from paramserver.model.versions import PARTS, part_name
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
 from paramserver.worker.publish.connection import Connection

@@ -13,8 +13,9 @@ from dataclasses import asdict
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from paramserver.wire.spec import NAME_CHARACTERS_MAX, NonFinite
-from paramserver.wire.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_published
+from paramserver.common.names import NAME_CHARACTERS_MAX
+from paramserver.model.spec import NonFinite
+from paramserver.model.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_published
 from paramserver.worker.arguments import check_version
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.errors import Closed, InvalidArgument

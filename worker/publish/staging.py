@@ -14,9 +14,10 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.optimizers import Sgd
-from paramserver.wire.spec import BLOCK_BYTES_MAX, Mode, ModelSpec, NonFinite, TensorSpec
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode, ModelSpec, NonFinite, TensorSpec
+from paramserver.numerics.optimizers import Sgd
+from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.worker.cluster.catalogue import LoadGrant
 from paramserver.worker.concurrency.tasks import beside
 from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import numpy as np
 
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.listing import listed
-from paramserver.wire.runs import names_of
-from paramserver.wire.spec import Mode, NonFinite
-from paramserver.wire.versions import PARTS, SEPARATOR, may_be_published, part_name, rests_on
+from paramserver.common.listing import listed
+from paramserver.model.layout import Layout
+from paramserver.model.runs import names_of
+from paramserver.model.spec import Mode, NonFinite
+from paramserver.model.versions import PARTS, SEPARATOR, may_be_published, part_name, rests_on
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.arguments import check_version
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.runs import fragments_of, models_behind

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from paramserver.wire.layout import Flat
-from paramserver.wire.tables.keys import HASH, Distinct, Hashes
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.numerics.tables.keys import HASH, Distinct, Hashes
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Flat
 from paramserver.worker.checkpoint.blocks import Pages
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.consistency import LINEARIZABLE

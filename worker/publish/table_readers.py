@@ -11,10 +11,10 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.tables.keys import HASH, Distinct, Hashes, distinct, initial_rows, unhashed
-from paramserver.wire.tables.pages import Page
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, distinct, initial_rows, unhashed
+from paramserver.numerics.tables.pages import Page
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.tables.arrays import keys_of, like
 

@@ -18,7 +18,7 @@ from vllm.model_executor.model_loader.reload.layerwise import _get_original_load
 from vllm.model_executor.model_loader.reload.meta import SKIP_LOAD_TENSORS, SKIP_TENSORS, to_meta_tensor
 from vllm.model_executor.model_loader.reload.sanitize import restore_layer_refs
 
-from paramserver.wire.listing import listed
+from paramserver.common.listing import listed
 from paramserver.worker.errors import InvalidArgument
 
 HINT = "vLLM's weights are unchanged; publish all tensors with the names and shapes of the model's checkpoint files"

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, Encoded, Values, decode, received
-from paramserver.wire.errors import Refusal
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Refusal
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Codec, Encoded, Values, decode, received
 from paramserver.wire.frames import BlockFrame
-from paramserver.wire.layout import Layout
 from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.destination import HeldBlocks
 

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from paramserver.wire.codecs import Values, floats
-from paramserver.wire.layout import Layout
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Values, floats
 from paramserver.worker.concurrency.user_threads import to_its_end
 from paramserver.worker.tensors import NO_VERSION, Tensors
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from paramserver.wire.codecs import Values
+from paramserver.numerics.codecs import Values
 from paramserver.worker.concurrency.tasks import first_of
 from paramserver.worker.consistency import ANY, NEWEST
 from paramserver.worker.errors import Gone

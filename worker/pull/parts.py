@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from paramserver.wire.layout import Flat, Layout
-from paramserver.wire.listing import listed
+from paramserver.common.listing import listed
+from paramserver.model.layout import Layout
+from paramserver.numerics.types import Flat
 from paramserver.worker.errors import InvalidArgument
 
 

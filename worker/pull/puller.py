@@ -20,12 +20,14 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.layout import Layout
+from paramserver.model.spec import STEP_MAX
+from paramserver.net.lanes import VERSION as LANE
+from paramserver.numerics.codecs import Codec, Values
+from paramserver.numerics.types import FLOAT
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.codecs import Codec, Values
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import STEP_MAX, BlockFrame, BlockStatus
-from paramserver.wire.lanes import VERSION as LANE
-from paramserver.wire.layout import FLOAT, Layout
+from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker.cluster.catalogue import Description, Shard
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes

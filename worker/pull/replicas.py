@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from paramserver.wire.listing import listed
-from paramserver.wire.zones import zone_problems
+from paramserver.common.listing import listed
+from paramserver.net.zones import zone_problems
 from paramserver.worker.errors import InvalidArgument
 
 SILENCE_FIRST_S = 0.25

@@ -12,11 +12,12 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
-from paramserver.wire import clocks
-from paramserver.wire.frames import SKIPPED, BlockFrame, BlockStatus, PushFrame, PushKind
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import Mode
-from paramserver.wire.tables.keys import Hashes
+from paramserver.common.listing import listed
+from paramserver.model import clocks
+from paramserver.model.spec import Mode
+from paramserver.numerics.norms import SKIPPED
+from paramserver.numerics.tables.keys import Hashes
+from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.wire.layout import Layout
+from paramserver.model.layout import Layout
 
 
 class BlockProgress:

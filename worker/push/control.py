@@ -11,10 +11,12 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
-from paramserver.wire.codecs import Codec
-from paramserver.wire.frames import NO_NORM, SKIPPED, BlockFrame
-from paramserver.wire.layout import Flat, Layout
-from paramserver.wire.plan import Plan, encode_plan
+from paramserver.model.layout import Layout
+from paramserver.model.plan import Plan, encode_plan
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import NO_NORM, SKIPPED
+from paramserver.numerics.types import Flat
+from paramserver.wire.frames import BlockFrame
 from paramserver.worker.tables.gradient import Payloads
 
 ANY_VIEW = 0

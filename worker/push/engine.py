@@ -15,15 +15,17 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, TypeVar
 
-from paramserver.wire import clocks
-from paramserver.wire.codecs import Codec, Values
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.frames import NO_NORM, Hello, PushKind
-from paramserver.wire.gradient_codecs import PushCodec
-from paramserver.wire.layout import Layout
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import GradientCodec, Mode
-from paramserver.wire.tables.keys import Hashes
+from paramserver.common.errors import Reason, Refusal
+from paramserver.common.listing import listed
+from paramserver.model import clocks
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode
+from paramserver.numerics.codecs import Codec, Values
+from paramserver.numerics.gradient_codecs import PushCodec
+from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.tables.keys import Hashes
+from paramserver.numerics.types import GradientCodec
+from paramserver.wire.frames import Hello, PushKind
 from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, first_s
 from paramserver.worker.cluster.catalogue import Catalogue, Description, Shard
 from paramserver.worker.cluster.discovery import Cluster, Watchers

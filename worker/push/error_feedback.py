@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver.wire.codecs import floats
-from paramserver.wire.gradient_codecs import encode, received
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.spec import GradientCodec
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import floats
+from paramserver.numerics.gradient_codecs import encode, received
+from paramserver.numerics.types import FLOAT, Flat, GradientCodec
 
 
 class ErrorFeedback:

@@ -16,13 +16,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.codecs import LARGEST, PIECE_ELEMENTS, Codec, Encoded, Values, first_beyond
-from paramserver.wire.errors import Refusal
+from paramserver.common.errors import Refusal
+from paramserver.common.listing import listed
+from paramserver.model.layout import Layout
+from paramserver.model.spec import NonFinite
+from paramserver.numerics.codecs import LARGEST, PIECE_ELEMENTS, Codec, Encoded, Values, first_beyond
+from paramserver.numerics.gradient_codecs import PushCodec
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.frames import PushKind
-from paramserver.wire.gradient_codecs import PushCodec
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import NonFinite
 from paramserver.worker import errors
 from paramserver.worker.device import of_number
 from paramserver.worker.device.arrays import device_of, on_host

@@ -14,13 +14,13 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, Encoded, Values
+from paramserver.common.checksum import crc32c
+from paramserver.common.listing import listed
+from paramserver.model.grouped_update import first_scalars
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Codec, Encoded, Values
+from paramserver.numerics.gradient_codecs import PushCodec, encode
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
-from paramserver.wire.gradient_codecs import PushCodec, encode
-from paramserver.wire.layout import Layout
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.worker.errors import ProtocolError, StepPassed
 from paramserver.worker.pull.blocks import copy_block
 from paramserver.worker.pull.destination import HeldBlocks

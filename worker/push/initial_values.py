@@ -16,12 +16,13 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec
+from paramserver.model.table_limits import with_limits_of
+from paramserver.numerics.types import Flat
 from paramserver.wire.block_runs import below
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import Hello, PushKind
-from paramserver.wire.layout import Flat, Layout
-from paramserver.wire.spec import ModelSpec
-from paramserver.wire.tables.limits import with_limits_of
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes

@@ -19,14 +19,16 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.checksum import block_digest, crc32c
-from paramserver.wire.codecs import Codec, Values, encode, floats, piece, received
-from paramserver.wire.frames import SKIPPED, BlockFrame
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.optimizers import groups
-from paramserver.wire.optimizers.interface import Update
-from paramserver.wire.plan import decode_plan
-from paramserver.wire.spec import Mode, ModelSpec
+from paramserver.common.checksum import block_digest, crc32c
+from paramserver.model import grouped_update
+from paramserver.model.layout import Layout
+from paramserver.model.plan import decode_plan
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.numerics.codecs import Codec, Values, encode, floats, piece, received
+from paramserver.numerics.norms import SKIPPED
+from paramserver.numerics.optimizers.interface import Update
+from paramserver.numerics.types import FLOAT, Flat
+from paramserver.wire.frames import BlockFrame
 from paramserver.worker.errors import Gone, InvalidArgument
 from paramserver.worker.pull.blocks import ChecksumMismatch, put_block
 from paramserver.worker.pull.destination import HeldBlocks
@@ -185,7 +187,7 @@ class LocalStep:
         with np.errstate(all="ignore"):
             if spec.param_groups:
                 plan = decode_plan(self._plan, spec)
-                scalars = groups.update_block(layout, block, update, plan, total.absent, frame.norm)
+                scalars = grouped_update.update_block(layout, block, update, plan, total.absent, frame.norm)
             else:
                 scalars = spec.optimizer.update(update)
         return BlockState(frame.version, update.out, before.slots, scalars)

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from paramserver.wire.codecs import Codec, Values
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics.codecs import Codec, Values
+from paramserver.numerics.gradient_codecs import payload_bytes
 from paramserver.wire.frames import Hello, PushKind
-from paramserver.wire.gradient_codecs import payload_bytes
 from paramserver.wire.protos import View
 from paramserver.worker.cluster.catalogue import Standing
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free

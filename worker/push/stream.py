@@ -14,7 +14,7 @@ import contextlib
 from collections.abc import Awaitable
 from typing import Protocol
 
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
 from paramserver.wire.frames import BlockStatus, Hello, PushFrame, PushKind
 from paramserver.worker.cluster.routing import Route, Routes
 from paramserver.worker.errors import FailedPrecondition, ParameterServerError, ProtocolError

@@ -15,9 +15,9 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.companions import means_name
-from paramserver.wire.optimizers import Replace
-from paramserver.wire.spec import TensorSpec
+from paramserver.model.companions import means_name
+from paramserver.model.spec import TensorSpec
+from paramserver.numerics.optimizers import Replace
 from paramserver.worker.client import Client
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone, InvalidArgument, NonFinite
 from paramserver.worker.model import Model, steps_of

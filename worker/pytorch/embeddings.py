@@ -17,13 +17,13 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from paramserver.wire.layout import Flat
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.tables.batches import Batch
-from paramserver.wire.tables.keys import HASH, Distinct, Hashes, distinct, hashed, initial_rows
-from paramserver.wire.tables.optimizers import RowOptimizer
-from paramserver.wire.tables.spec import ADMIT_AFTER_MAX, TableSpec
+from paramserver.common.listing import listed
+from paramserver.numerics.optimizers import sgd
+from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, distinct, hashed, initial_rows
+from paramserver.numerics.tables.optimizers import RowOptimizer
+from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, TableSpec
+from paramserver.numerics.types import Flat
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.staging import to_device
 from paramserver.worker.table_spec import table

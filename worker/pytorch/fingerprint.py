@@ -12,7 +12,7 @@ from typing import TypeAlias
 import numpy as np
 import torch
 
-from paramserver.wire.checksum import digest
+from paramserver.common.checksum import digest
 from paramserver.worker.device.arrays import bytes_of
 
 Fingerprint: TypeAlias = bytes | torch.Tensor

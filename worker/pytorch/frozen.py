@@ -12,9 +12,9 @@ from dataclasses import replace
 
 import torch
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.runs import FROZEN_PREFIX, names_of
-from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.common.checksum import digest
+from paramserver.model.runs import FROZEN_PREFIX, names_of
+from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.worker.client import Client
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import FailedPrecondition, NotFound

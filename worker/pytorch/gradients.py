@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 
 import torch
 
+from paramserver.common.listing import listed
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.wire.frames import PushKind
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.futures import Future
 from paramserver.worker.model_steps import Handover, SelectedWeights, Steps

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.codecs import Codec
-from paramserver.wire.layout import Flat
-from paramserver.wire.spec import TensorSpec
+from paramserver.model.spec import TensorSpec
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.types import Flat
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pytorch import frozen
 from paramserver.worker.pytorch.changes import Changes

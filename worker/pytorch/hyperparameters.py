@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.listing import either
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
-from paramserver.wire.optimizers.interface import decimal
+from paramserver.common.listing import either
+from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec
+from paramserver.numerics.optimizers.interface import decimal
 from paramserver.worker.errors import InvalidArgument
 
 USE_WORKERS = (

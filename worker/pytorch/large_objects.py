@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
-from paramserver.wire.spec import Mode
 from paramserver.worker import plain_data
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.model import Model

@@ -14,9 +14,9 @@ from dataclasses import replace
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.checksum import digest
+from paramserver.common.checksum import digest
+from paramserver.model.spec import Mode
 from paramserver.wire.records import Record
-from paramserver.wire.spec import Mode
 from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description

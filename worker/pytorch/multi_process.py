@@ -16,9 +16,9 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.spec import ModelSpec
+from paramserver.common.listing import listed
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.environment import RANK, RANKS, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument

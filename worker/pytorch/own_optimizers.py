@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.optimizers import Replace
+from paramserver.numerics.optimizers import Replace
 from paramserver.worker import plain_data
 from paramserver.worker.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch

@@ -9,7 +9,7 @@ from typing import Any
 import numpy.typing as npt
 import torch
 
-from paramserver.wire.checksum import digest
+from paramserver.common.checksum import digest
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.local_steps.replica import Entry, Role

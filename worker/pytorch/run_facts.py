@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.wire.checksum import digest
+from paramserver.common.checksum import digest
 
 _TENSORS = 8
 _ITEMS = 32

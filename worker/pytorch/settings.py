@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.optimizers import OptimizerSpec, Replace
+from paramserver.numerics.optimizers import OptimizerSpec, Replace
 from paramserver.worker.client import Client
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 from paramserver.worker.model import Model

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.companions import Companion, store_of
-from paramserver.wire.optimizers import Replace
+from paramserver.model.companions import Companion, store_of
+from paramserver.numerics.optimizers import Replace
 from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.companions import TENSOR, companions_in, store_spec, stores_in

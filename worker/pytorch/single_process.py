@@ -13,10 +13,10 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.layout import Flat
-from paramserver.wire.optimizers import OptimizerSpec, sgd
-from paramserver.wire.spec import ModelSpec
-from paramserver.wire.tables.keys import Distinct
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.optimizers import OptimizerSpec, sgd
+from paramserver.numerics.tables.keys import Distinct
+from paramserver.numerics.types import Flat
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError
 from paramserver.worker.futures import Future

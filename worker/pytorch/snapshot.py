@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from paramserver.wire.checksum import digest
+from paramserver.common.checksum import digest
 from paramserver.worker import plain_data
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import InvalidArgument

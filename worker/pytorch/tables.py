@@ -12,13 +12,13 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from paramserver.wire.layout import Flat
-from paramserver.wire.optimizers import OptimizerSpec, adam, sgd
-from paramserver.wire.spec import ModelSpec
-from paramserver.wire.tables.batches import Batch
-from paramserver.wire.tables.keys import Distinct
-from paramserver.wire.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.optimizers import OptimizerSpec, adam, sgd
+from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.keys import Distinct
+from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Flat
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.embeddings import check_free, tables_in

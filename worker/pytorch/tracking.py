@@ -19,9 +19,9 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.checksum import digest
+from paramserver.common.checksum import digest
+from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
-from paramserver.wire.spec import Mode
 from paramserver.worker import plain_data
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.futures import Future

@@ -14,8 +14,8 @@ from typing import Any
 
 import torch
 
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec
+from paramserver.common.checksum import crc32c
+from paramserver.numerics.codecs import Codec
 from paramserver.worker.model import Model, steps_of
 from paramserver.worker.model_steps import SelectedWeights
 from paramserver.worker.push.control import NO_CHECKSUM, Selection

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.spec import Mode
+from paramserver.model.spec import Mode
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition

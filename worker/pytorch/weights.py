@@ -17,8 +17,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import TensorSpec
+from paramserver.common.listing import listed
+from paramserver.model.spec import TensorSpec
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.pytorch.changes import Changes

@@ -19,8 +19,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import GRADIENT_CODEC_NAMES, GradientCodec, NonFinite, Reduction
+from paramserver.common.listing import listed
+from paramserver.model.spec import GRADIENT_CODEC_NAMES, NonFinite, Reduction
+from paramserver.numerics.types import GradientCodec
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.model_shares import Shares
 from paramserver.worker.model_steps import WorkerSteps

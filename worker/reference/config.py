@@ -13,9 +13,10 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.listing import listed
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
-from paramserver.wire.spec import Codec, GradientCodec, Mode, ModelSpec, NonFinite, TensorSpec
+from paramserver.common.listing import listed
+from paramserver.model.spec import Mode, ModelSpec, NonFinite, TensorSpec
+from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec
+from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker import device as devices
 from paramserver.worker.arguments import parse_servers
 from paramserver.worker.data import digits, sources

@@ -16,9 +16,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from paramserver.wire.allocator import keep_memory
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import Mode
+from paramserver.common.allocator import keep_memory
+from paramserver.common.listing import listed
+from paramserver.model.spec import Mode
 from paramserver.worker import device as devices
 from paramserver.worker.arguments import ANY_RANK
 from paramserver.worker.client import Client, SessionPlace, connect

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.codecs import first_beyond
-from paramserver.wire.layout import Flat
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
+from paramserver.numerics.codecs import first_beyond
+from paramserver.numerics.types import Flat
 from paramserver.worker import errors
 from paramserver.worker.model import steps_of
 from paramserver.worker.push.gradients import UNSENT, GradientPreparer, Norms, _norm

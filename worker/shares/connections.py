@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import astuple
 from typing import Any
 
+from paramserver.model.layout import Layout
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.layout import Layout
 from paramserver.wire.protos import spec_from_proto, spec_to_proto, view_from_proto
 from paramserver.worker.client import Client, connect
 from paramserver.worker.cluster.catalogue import Description, Shard

@@ -12,10 +12,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus
-from paramserver.wire.layout import Layout
-from paramserver.wire.plan import Plan
-from paramserver.wire.spec import GradientCodec, Mode
+from paramserver.model.layout import Layout
+from paramserver.model.plan import Plan
+from paramserver.model.spec import Mode
+from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.types import GradientCodec
+from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pull.puller import PulledBlock

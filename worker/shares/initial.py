@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from paramserver.wire.layout import Flat
+from paramserver.numerics.types import Flat
 from paramserver.wire.records import Record
 from paramserver.worker.checkpoint.contents import initial_scalars
 from paramserver.worker.checkpoint.load import Loader

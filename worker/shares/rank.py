@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from paramserver.wire.codecs import Codec
-from paramserver.wire.spec import GradientCodec
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.types import GradientCodec
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.concurrency.within import within

@@ -16,8 +16,9 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.frames import STEP_MAX, PushKind
-from paramserver.wire.layout import FLOAT, Flat
+from paramserver.model.spec import STEP_MAX
+from paramserver.numerics.types import FLOAT, Flat
+from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.layout import FLOAT, Flat, Layout
+from paramserver.model.layout import Layout
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.cluster.catalogue import Shard
 
 

@@ -9,11 +9,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec
-from paramserver.wire.frames import NO_NORM, PushKind
-from paramserver.wire.layout import Flat
-from paramserver.wire.plan import Plan, encode_plan
+from paramserver.common.checksum import crc32c
+from paramserver.model.plan import Plan, encode_plan
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.types import Flat
+from paramserver.wire.frames import PushKind
 from paramserver.worker.model import Model, components, steps_of
 from paramserver.worker.param_groups import Hyperparameters, plan_of
 from paramserver.worker.pull.puller import Puller, Want

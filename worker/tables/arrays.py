@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.listing import listed
-from paramserver.wire.tables.keys import Keys
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.common.listing import listed
+from paramserver.numerics.tables.keys import Keys
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.device.arrays import array_of, is_cupy
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import InvalidArgument

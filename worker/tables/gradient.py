@@ -10,15 +10,15 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.layout import Flat
-from paramserver.wire.listing import listed
-from paramserver.wire.plan import FOLLOWS
-from paramserver.wire.spec import ModelSpec, NonFinite, float32, rate_problems
+from paramserver.common.checksum import crc32c
+from paramserver.common.listing import listed
+from paramserver.model.plan import FOLLOWS
+from paramserver.model.spec import ModelSpec, NonFinite, rate_problems
+from paramserver.numerics.tables import keys
+from paramserver.numerics.tables.batches import Batch, summed
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Flat, float32
 from paramserver.wire.table_frames import STEP_BYTES_MAX, Batches, cut, first_non_finite, pack
-from paramserver.wire.tables import keys
-from paramserver.wire.tables.batches import Batch, summed
-from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker import errors
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import InvalidArgument

@@ -10,13 +10,13 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model import clocks
+from paramserver.numerics.tables.keys import distinct
+from paramserver.numerics.tables.optimizers import pretrained
+from paramserver.numerics.tables.pages import PAGE_BYTES, STEP, Page
+from paramserver.numerics.tables.spec import TableSpec
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire import clocks
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.tables.keys import distinct
-from paramserver.wire.tables.optimizers import pretrained
-from paramserver.wire.tables.pages import PAGE_BYTES, STEP, Page
-from paramserver.wire.tables.spec import TableSpec
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls

@@ -14,14 +14,14 @@ from typing import Any, cast
 
 import numpy as np
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.net.lanes import VERSION as LANE
+from paramserver.numerics.tables.keys import Hashes, cut
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame
-from paramserver.wire.lanes import VERSION as LANE
-from paramserver.wire.layout import FLOAT, Flat
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, pack_keys
-from paramserver.wire.tables.keys import Hashes, cut
 from paramserver.worker.cluster.catalogue import Shard
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import Gone, ProtocolError

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.spec import ModelSpec
-from paramserver.wire.tables.keys import HASH, Hashes, hashed, initial_rows, unhashed
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.tables.keys import HASH, Hashes, hashed, initial_rows, unhashed
+from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.concurrency.user_threads import apart
 from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import FailedPrecondition

@@ -13,14 +13,14 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, cast
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.net.lanes import VERSION as LANE
+from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.pages import Page
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame
-from paramserver.wire.lanes import VERSION as LANE
 from paramserver.wire.table_frames import pack_keys
-from paramserver.wire.tables.batches import Batch
-from paramserver.wire.tables.pages import Page
 from paramserver.worker.cluster.catalogue import Shard
 from paramserver.worker.errors import Gone, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch

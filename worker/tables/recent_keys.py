@@ -6,9 +6,9 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from paramserver.wire.checksum import digest
-from paramserver.wire.tables.keys import Distinct, Keys, distinct
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.common.checksum import digest
+from paramserver.numerics.tables.keys import Distinct, Keys, distinct
+from paramserver.numerics.tables.spec import TableSpec
 
 KEYS_MIN, KEYS_MAX = 1 << 10, 1 << 20
 """Fewer keys are deduplicated quickly, and more would keep too much memory."""

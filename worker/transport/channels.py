@@ -15,13 +15,13 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
+from paramserver.net import tls_problems
+from paramserver.net.channels import open_async_channel
+from paramserver.net.identity import Metadata
+from paramserver.net.tls import Certificates
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire import tls_problems
-from paramserver.wire.channels import open_async_channel
-from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
-from paramserver.wire.identity import Metadata
-from paramserver.wire.tls import Certificates
 from paramserver.worker.environment import AUTO, transport_from_environment
 from paramserver.worker.transport.lanes import LanePushStream, ShutLanes
 from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded

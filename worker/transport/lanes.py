@@ -1,4 +1,4 @@
-"""A push stream whose frames travel on a lane (`paramserver.wire.lanes`) where the server offers one.
+"""A push stream whose frames travel on a lane (`paramserver.net.lanes`) where the server offers one.
 
 Owns the choice between lane and gRPC, made once a stream, and which servers' lanes did not let this client through.
 Invariants: a stream is on one of the two from its first frame on; how it ended is said by the gRPC call, which stands
@@ -17,8 +17,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
-from paramserver.wire import lanes
-from paramserver.wire.errors import Refusal
+from paramserver.common.errors import Refusal
+from paramserver.net import lanes
+from paramserver.net.tls import Certificates
 from paramserver.wire.frames import (
     BlockFrame,
     BlockStatus,
@@ -28,7 +29,6 @@ from paramserver.wire.frames import (
     join_block,
     push_header,
 )
-from paramserver.wire.tls import Certificates
 from paramserver.worker.transport.network import StreamEnded
 
 log = logging.getLogger("paramserver")

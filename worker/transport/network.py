@@ -1,6 +1,6 @@
 """What the client needs of a network, as protocols, so that tests and the simulator can run it without sockets.
 
-Invariant: every failure, on the way to a server or at the server, is a `Refusal` (paramserver.wire.errors), with the
+Invariant: every failure, on the way to a server or at the server, is a `Refusal` (paramserver.common.errors), with the
 server's own detail if there is one; no type of gRPC appears here. Must not know: who leads, what is retried.
 """
 
@@ -10,8 +10,8 @@ from collections.abc import AsyncGenerator, Callable
 from enum import StrEnum
 from typing import Any, Protocol
 
+from paramserver.net.identity import Metadata
 from paramserver.wire.frames import BlockFrame, PushFrame
-from paramserver.wire.identity import Metadata
 
 
 class Method(StrEnum):

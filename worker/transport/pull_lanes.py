@@ -1,4 +1,4 @@
-"""Pulls whose blocks come on a lane (`paramserver.wire.lanes`) where the server offers one.
+"""Pulls whose blocks come on a lane (`paramserver.net.lanes`) where the server offers one.
 
 Owns the lanes that a client has open between two pulls, for IDLE_S: whoever follows a model soon pulls again, and a new
 connection would begin slowly each time. Invariants: the lane says where a pull ends, and the gRPC call beside it
@@ -15,10 +15,10 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 
-from paramserver.wire import lanes
-from paramserver.wire.errors import Refusal
+from paramserver.common.errors import Refusal
+from paramserver.net import lanes
+from paramserver.net.tls import Certificates
 from paramserver.wire.frames import BlockFrame, decode_block, join_block
-from paramserver.wire.tls import Certificates
 from paramserver.worker.transport.lanes import AHEAD, END_S, Call, ShutLanes, opened
 
 IDLE_S = 30.0

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.spec import Mode
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.spec import Mode
 from paramserver.worker import errors
 
 

@@ -15,7 +15,7 @@ import grpc
 
 from benchmarks.faults.peers.ledger import BLOCKS, Ledger, Unanswered
 from benchmarks.peers.etcd import fields_of, put_request, varint
-from paramserver.wire.channels import open_channel
+from paramserver.net.channels import open_channel
 
 RANGE, TXN = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
 TIMEOUT_S = 5.0

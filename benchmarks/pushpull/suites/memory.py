@@ -16,8 +16,8 @@ from benchmarks.pushpull.comparing import Found
 from benchmarks.pushpull.ours import OurOptions, Ours
 from benchmarks.pushpull.trees import available_bytes, peak_bytes
 from benchmarks.pushpull.turns import Effort
+from paramserver.model.spec import usual_block_bytes
 from paramserver.server.config import NodeConfig
-from paramserver.wire.spec import usual_block_bytes
 
 MODEL_MB = 256
 WORKERS = 1

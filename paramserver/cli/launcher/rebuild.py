@@ -9,8 +9,8 @@ from typing import NoReturn
 
 from paramserver.admin import status
 from paramserver.admin.requests import Admin, AdminError
+from paramserver.common.errors import Refusal
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Refusal
 
 STARTING_POLL_S, POLL_S = 0.5, 2.0
 STARTING_S = 30.0

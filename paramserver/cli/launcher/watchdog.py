@@ -11,10 +11,10 @@ from typing import Any, NoReturn
 import grpc
 
 from paramserver.admin import status
+from paramserver.common.errors import Refusal
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc
 from paramserver.wire.awaited import awaited
-from paramserver.wire.errors import Refusal
 from paramserver.worker.cluster.session import noted_rank
 
 POLL_S_MAX = 5.0

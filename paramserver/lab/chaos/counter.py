@@ -19,7 +19,7 @@ import numpy as np
 import paramserver
 from paramserver.lab.chaos import counted_rows, counting
 from paramserver.lab.chaos.lines import Lines
-from paramserver.wire.spec import Reduction
+from paramserver.model.spec import Reduction
 from paramserver.worker.errors import DeadlineExceeded, Unavailable
 from paramserver.worker.futures import Future
 from paramserver.worker.model import Model

@@ -22,9 +22,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from paramserver.common.textfiles import TextFileError, read_text, typeset
 from paramserver.lab.chaos.faults import all_kinds
 from paramserver.lab.chaos.plan import VERSION, Entry, Plan, Range
-from paramserver.wire.textfiles import TextFileError, read_text, typeset
 
 FILE_BYTES_MAX = 16 << 20
 INJECTED_MAX = 100_000

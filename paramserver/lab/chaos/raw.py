@@ -15,12 +15,12 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.admin.status import CHANNEL_OPTIONS
+from paramserver.common.checksum import crc32c
 from paramserver.lab.patience import Patience
+from paramserver.net.channels import open_channel
+from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
-from paramserver.wire.channels import open_channel
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.identity import ClusterIdentity, Metadata
 
 DESCRIBE_S = 30.0
 ASK_S = 2.0

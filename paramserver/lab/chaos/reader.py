@@ -16,11 +16,11 @@ import time
 from pathlib import Path
 
 import paramserver
+from paramserver.common.checksum import digest
 from paramserver.lab.chaos import counted_rows, counting, raw
 from paramserver.lab.chaos.counting import Array
 from paramserver.lab.chaos.lines import Lines, LineTail
 from paramserver.lab.patience import Patience
-from paramserver.wire.checksum import digest
 from paramserver.worker.errors import NotFound, ParameterServerError, Unavailable
 from paramserver.worker.model import Model
 from paramserver.worker.model_tables import TableRows

@@ -56,9 +56,9 @@ def compute(seed: int, ranks: int, versions: set[int], name: str) -> dict[int, d
 
     import numpy as np
 
+    from paramserver.common.checksum import digest
     from paramserver.lab.simulation.reference import Block, tree_sum
-    from paramserver.wire.checksum import digest
-    from paramserver.wire.layout import Layout
+    from paramserver.model.layout import Layout
     from paramserver.worker.reference.config import TrainConfig, parse_optimizer
 
     config = TrainConfig(

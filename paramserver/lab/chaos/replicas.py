@@ -10,12 +10,12 @@ import time
 from collections.abc import Iterable
 
 from paramserver.admin import status
+from paramserver.common.checksum import digest
 from paramserver.lab.chaos import counting, raw
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
 from paramserver.lab.chaos.observed import Counted, Digests
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.patience import Patience
-from paramserver.wire.checksum import digest
 
 CALL_S = 10.0
 ELECTION_S = 5.0

@@ -17,15 +17,15 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.loop import VirtualLoop
 from paramserver.consensus.simulation.profile import between
 from paramserver.lab.simulation.line import Line
+from paramserver.net.identity import Metadata
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
-from paramserver.wire.identity import Metadata
 from paramserver.worker.transport.channels import PREFIX, RESPONSES
 from paramserver.worker.transport.network import READS, Method, PushMethod, StreamEnded
 

@@ -33,7 +33,7 @@ from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.paxos import on_paxos
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.shrink import Shrunk, shrink
-from paramserver.wire.spec import Mode
+from paramserver.model.spec import Mode
 
 LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "training", "system", "reshaped", "keeping"
 LOCKS = "locks"

@@ -19,8 +19,8 @@ from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.reference import Training
+from paramserver.numerics.types import float32
 from paramserver.wire.block_runs import blocks_in
-from paramserver.wire.spec import float32
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.checkpoint.save import Saver

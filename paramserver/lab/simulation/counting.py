@@ -24,11 +24,11 @@ from paramserver.lab.simulation.reference import Training
 from paramserver.lab.simulation.system import STEPS_AFTER, SystemLoad, run_load
 from paramserver.lab.simulation.training import SETUP_MS, ImpatientNetwork
 from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S, SimulatedWorker
+from paramserver.model.spec import Mode, ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import momentum, sgd
+from paramserver.numerics.types import Flat
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.wire.frames import PushKind
-from paramserver.wire.layout import Flat
-from paramserver.wire.optimizers import momentum, sgd
-from paramserver.wire.spec import Mode, ModelSpec, TensorSpec
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster

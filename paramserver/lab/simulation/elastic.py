@@ -14,13 +14,13 @@ from dataclasses import replace
 from paramserver.consensus.core.interface import Entry
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.reference import Codecs, Training
+from paramserver.model.spec import Mode, ModelSpec
 from paramserver.server.catalogue.state import Round
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Result, Updated, each
 from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import View
-from paramserver.wire.spec import Mode, ModelSpec
 
 
 class WholeSteps(Training):

@@ -18,9 +18,9 @@ import numpy as np
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.numerics.types import Flat
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.state import Shard
-from paramserver.wire.layout import Flat
 
 AFTERMATH_MS = 2000
 """Wrong values may still arrive this long after the replica was rebuilt."""

@@ -5,15 +5,16 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+from paramserver.common.checksum import digest
 from paramserver.consensus.runtime.interface import StateMachine
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.reference import Codecs
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import adam, momentum, sgd
+from paramserver.numerics.types import Codec
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.rank_values import RankValues
-from paramserver.wire.checksum import digest
-from paramserver.wire.optimizers import adam, momentum, sgd
-from paramserver.wire.spec import Codec, ModelSpec, TensorSpec
 
 
 def draw_spec(source: random.Random) -> ModelSpec:

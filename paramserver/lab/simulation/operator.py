@@ -13,13 +13,13 @@ from collections.abc import Callable, Sequence
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.calls import Caller, node_of
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 
 if TYPE_CHECKING:
     from paramserver.lab.simulation.system import SystemLoad

@@ -18,7 +18,7 @@ from paramserver.consensus.simulation.node import CLUSTER
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
-from paramserver.wire.spec import ModelSpec
+from paramserver.model.spec import ModelSpec
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
 from paramserver.worker.cluster.discovery import Node

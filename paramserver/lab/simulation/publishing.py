@@ -21,10 +21,10 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation.process import SimulatedProcess
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
+from paramserver.model.spec import Mode, NonFinite
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import Model
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.wire.spec import Mode, NonFinite
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTaken
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.contents import packed

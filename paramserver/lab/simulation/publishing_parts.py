@@ -24,8 +24,8 @@ from paramserver.lab.simulation.publishing import (
     SimulatedClient,
 )
 from paramserver.lab.simulation.system import draw_system_case, run_load
+from paramserver.model.spec import NonFinite
 from paramserver.server.catalogue.state import Model
-from paramserver.wire.spec import NonFinite
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTaken
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.contents import packed

@@ -15,8 +15,8 @@ from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
 from paramserver.lab.simulation.publishing import AGAIN_MS, NAME, TIMEOUT_S, PublishingLoad, SimulatedClient
 from paramserver.lab.simulation.system import draw_system_case, run_load
+from paramserver.model.spec import NonFinite
 from paramserver.server.catalogue.state import Model
-from paramserver.wire.spec import NonFinite
 from paramserver.worker.errors import FailedPrecondition, NotFound, RankTaken
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.contents import packed

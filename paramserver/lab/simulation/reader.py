@@ -14,15 +14,15 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.reference import rounded
+from paramserver.numerics.codecs import Codec, decode
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, decode
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster

@@ -21,12 +21,12 @@ from paramserver.lab.simulation.models import draw_codecs, values_digest
 from paramserver.lab.simulation.recipe_reference import Recipe
 from paramserver.lab.simulation.recipe_worker import RecipeWorker, Script
 from paramserver.lab.simulation.system import SystemLoad, run_load
+from paramserver.model.spec import Mode, TensorSpec
+from paramserver.numerics.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
 from paramserver.server.catalogue.state import Model
 from paramserver.server.shard.commands import UpdateBlock
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Result, Several, Updated
-from paramserver.wire.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
-from paramserver.wire.spec import Mode, TensorSpec
 
 AMBUSH_PROBABILITY = 0.1
 

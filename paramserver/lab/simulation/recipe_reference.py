@@ -19,14 +19,14 @@ import numpy as np
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.reference import Array, Codecs, Training, rounded, tree_sum
+from paramserver.model.plan import Plan, decode_plan
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.norms import NO_NORM, SKIPPED
+from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.numerics.optimizers.adam import Adam
+from paramserver.numerics.optimizers.interface import State
 from paramserver.server.shard.commands import UpdateBlock
-from paramserver.wire.frames import NO_NORM, SKIPPED
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.optimizers.adam import Adam
-from paramserver.wire.optimizers.interface import State
-from paramserver.wire.plan import Plan, decode_plan
 from paramserver.wire.protos import View
-from paramserver.wire.spec import ModelSpec
 
 
 @dataclass(slots=True)

@@ -22,12 +22,12 @@ from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.recipe_reference import Attempt, Recipe
 from paramserver.lab.simulation.reference import Array
 from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S, SimulatedWorker
+from paramserver.model.plan import Plan
+from paramserver.model.spec import Mode
+from paramserver.numerics.codecs import floats
 from paramserver.server.shard.rank_values import GATHER_STEPS_KEPT
-from paramserver.wire.codecs import floats
 from paramserver.wire.frames import BlockFrame, PushKind
-from paramserver.wire.plan import Plan
 from paramserver.wire.records import Record
-from paramserver.wire.spec import Mode
 from paramserver.worker.errors import Gone, ParameterServerError
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine

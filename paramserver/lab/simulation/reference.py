@@ -15,12 +15,13 @@ from typing import Self, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.wire.codecs import SCHEMES
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.codecs import SCHEMES
+from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.numerics.optimizers.interface import State
+from paramserver.numerics.types import Codec
 from paramserver.wire.frames import PushKind
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import OptimizerSpec
-from paramserver.wire.optimizers.interface import State
-from paramserver.wire.spec import Codec, ModelSpec
 
 Array: TypeAlias = npt.NDArray[np.float32]
 

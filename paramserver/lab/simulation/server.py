@@ -17,6 +17,7 @@ from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.node import CLUSTER, SimulatedNode
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, Service, address_of, node_of
+from paramserver.net.identity import ClusterIdentity, Metadata, checker
 from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -29,7 +30,6 @@ from paramserver.server.rpc.unary_client import Answer, UnaryClient
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.identity import ClusterIdentity, Metadata, checker
 
 if TYPE_CHECKING:
     from paramserver.lab.simulation.system import SystemLoad

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from paramserver.common.checksum import digest
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 from paramserver.consensus.runtime.interface import GroupListener, StateMachine
 from paramserver.consensus.simulation.case import Case, draw_options
@@ -36,6 +37,7 @@ from paramserver.lab.simulation.outsider import SimulatedOutsider
 from paramserver.lab.simulation.reference import Training
 from paramserver.lab.simulation.server import SimulatedServer
 from paramserver.lab.simulation.worker import SimulatedWorker, draw_deaths
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import Move
@@ -44,8 +46,6 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Updated
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import digest
-from paramserver.wire.spec import Mode
 from paramserver.worker.transport.retry import JITTER
 
 STEPS_AFTER = 4

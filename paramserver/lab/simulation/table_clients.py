@@ -15,11 +15,12 @@ from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.recipe_worker import RecipeWorker
 from paramserver.lab.simulation.table_run import HASHES, TableRun
 from paramserver.lab.simulation.worker import SimulatedWorker
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode
+from paramserver.model.table_limits import grown, limits_of
+from paramserver.numerics.tables.keys import Hashes
+from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
-from paramserver.wire.layout import Flat, Layout
-from paramserver.wire.spec import Mode
-from paramserver.wire.tables.keys import Hashes
-from paramserver.wire.tables.limits import grown, limits_of
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.consistency import ANY, LINEARIZABLE

@@ -13,9 +13,9 @@ from typing import TypeAlias
 import numpy as np
 
 from paramserver.lab.simulation.reference import Array, tree_sum
-from paramserver.wire.tables.keys import HASH, Hashes, Keys, hashed, initial_rows
-from paramserver.wire.tables.optimizers import rule_of, updated
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.numerics.tables.keys import HASH, Hashes, Keys, hashed, initial_rows
+from paramserver.numerics.tables.optimizers import rule_of, updated
+from paramserver.numerics.tables.spec import TableSpec
 
 Given: TypeAlias = tuple[Keys, Array] | None
 """What one rank pushes for a table: flat keys and one gradient per key, or nothing."""

@@ -16,12 +16,12 @@ import numpy as np
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.reference import Array
 from paramserver.lab.simulation.table_reference import Given, ReferenceTable
+from paramserver.numerics.norms import norm_of
+from paramserver.numerics.optimizers import adagrad, adam, sgd
+from paramserver.numerics.tables.keys import Hashes, Keys, cut, distinct
+from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
+from paramserver.numerics.tables.spec import TableSpec
 from paramserver.server.table.shard import TableShard
-from paramserver.wire.norms import norm_of
-from paramserver.wire.optimizers import adagrad, adam, sgd
-from paramserver.wire.tables.keys import Hashes, Keys, cut, distinct
-from paramserver.wire.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
-from paramserver.wire.tables.spec import TableSpec
 
 KEYS: Keys = np.array([*range(-60, 60), -(2**63), 2**63 - 1])
 HASHES = distinct(KEYS).hashes

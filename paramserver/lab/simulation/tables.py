@@ -22,6 +22,8 @@ from paramserver.lab.simulation.recipe import RecipeLoad
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
 from paramserver.lab.simulation.table_clients import RecipeTableWorker, TableChanger, TableWorker
 from paramserver.lab.simulation.table_run import TableRun, draw_tables
+from paramserver.model.spec import Mode
+from paramserver.numerics.types import float32
 from paramserver.server.shard.commands import ReviseTables, UpdateBlock
 from paramserver.server.shard.errors import SnapshotDamaged
 from paramserver.server.shard.kinds import decode
@@ -30,7 +32,6 @@ from paramserver.server.shard.results import Rejected, RejectReason, Result, Sto
 from paramserver.server.table.commands import UpdateRows
 from paramserver.server.table.shard import TableShard
 from paramserver.wire.frames import PushKind
-from paramserver.wire.spec import Mode, float32
 
 CHANGING, RESHAPED, ELASTIC, RECIPE = "changing", "reshaped", "elastic", "recipe"
 VARIANTS = (CHANGING, RECIPE, ELASTIC, CHANGING, RECIPE, RESHAPED)

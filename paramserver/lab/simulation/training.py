@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import GroupListener, StateMachine
 from paramserver.consensus.simulation.case import Case
@@ -29,7 +30,6 @@ from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_
 from paramserver.lab.simulation.worker import SimulatedWorker
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.reads import BlockRead, Value, Waiter
-from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.network import PushMethod

@@ -23,8 +23,8 @@ from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.reader import Reader
+from paramserver.model.spec import Mode
 from paramserver.wire.frames import PushKind
-from paramserver.wire.spec import Mode
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
 from paramserver.worker.cluster.discovery import Discovery, Watchers

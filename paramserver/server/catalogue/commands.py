@@ -11,8 +11,10 @@ from typing import Any, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Payload
+from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.locks.records import AcquireLock, EndClaim, LockCommand, PassBarrier, RaiseLockToken
 from paramserver.server.catalogue.models.sharding import Rule
@@ -30,9 +32,7 @@ from paramserver.server.messages import fill, read
 from paramserver.server.shard.commands import Loaded, ReviseTables
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs
-from paramserver.wire.errors import Refusal
 from paramserver.wire.protos import spec_from_proto, spec_to_proto
-from paramserver.wire.spec import ModelSpec
 
 PREFIX = b"\x20\x01"
 COMMAND_BYTES_MAX = 2 << 20

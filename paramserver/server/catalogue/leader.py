@@ -16,9 +16,12 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 
+from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, Committed, Outcome, Refused
+from paramserver.model.spec import Mode
+from paramserver.model.versions import needed_together
 from paramserver.server.catalogue import commands
 from paramserver.server.catalogue.backups.cuts import Cut, Cuts
 from paramserver.server.catalogue.commands import (
@@ -53,10 +56,7 @@ from paramserver.server.catalogue.state import AccessToken, Model, ModelId, Node
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.defaults import LEASE_MS
 from paramserver.server.known_answers import CUT, REVISED_TABLES
-from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.protos import View
-from paramserver.wire.spec import Mode
-from paramserver.wire.versions import needed_together
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,10 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import replace
 from typing import TypeVar
 
+from paramserver.common.errors import Reason
 from paramserver.consensus.core.interface import Entry, GroupId, NodeId, Payload
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.model.table_limits import grown
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.backups import history, pins
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
@@ -75,10 +78,7 @@ from paramserver.server.catalogue.state import (
 )
 from paramserver.server.catalogue.tokens.records import RevokeToken, change
 from paramserver.server.shard.commands import ReviseTables
-from paramserver.wire.errors import Reason
 from paramserver.wire.protos import View, shared_spec_proto
-from paramserver.wire.spec import Mode, ModelSpec
-from paramserver.wire.tables.limits import grown
 
 T = TypeVar("T")
 

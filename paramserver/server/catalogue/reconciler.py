@@ -15,8 +15,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeAlias, TypeVar
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
+from paramserver.model.table_limits import limits_of
 from paramserver.server.catalogue.commands import PinAdvanced, RateAdvanced, ShardCreated, ShardDeleted
 from paramserver.server.catalogue.slots import Slots
 from paramserver.server.catalogue.state import Leaving, Model, ModelId, PinStage, RateStage
@@ -34,8 +36,6 @@ from paramserver.server.shard.commands import (
 )
 from paramserver.server.shard.results import RejectReason
 from paramserver.wire.block_runs import Runs
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.tables.limits import limits_of
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.state import SessionId
-from paramserver.wire.errors import Reason, Refusal
 
 SESSIONS_MAX = 8192
 """Sessions kept. At the bound the least recently used one that holds no lease is forgotten."""
@@ -25,7 +25,7 @@ ANSWERS_MAX = 16
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of a command. A refusal (`ok` False) names its `reason` (wire/errors.py). `value`: the id or epoch
+    """The result of a command. A refusal (`ok` False) names its `reason` (common/errors.py). `value`: the id or epoch
     that was assigned. `holder`: the session that holds what was asked for."""
 
     ok: bool

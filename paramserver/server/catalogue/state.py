@@ -12,10 +12,10 @@ from typing import TypeAlias
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.model.spec import Mode, ModelSpec
 from paramserver.server.shard.commands import Loaded
 from paramserver.wire.block_runs import Runs, shard_blocks
 from paramserver.wire.protos import View
-from paramserver.wire.spec import Mode, ModelSpec
 
 ModelId: TypeAlias = int
 SessionId: TypeAlias = int

@@ -9,6 +9,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple
 
+from paramserver.model.runs import fragmented_runs
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.model.versions import rests_on, whole_name
 from paramserver.server.catalogue.state import Model
 from paramserver.server.observe.history import WINDOW_S, History
 from paramserver.server.observe.incidents import Incidents
@@ -17,9 +20,6 @@ from paramserver.server.observe.steps import StepFigures
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.shard.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.runs import fragmented_runs
-from paramserver.wire.spec import Mode, ModelSpec
-from paramserver.wire.versions import rests_on, whole_name
 
 MODELS_MAX = 200
 """The most active ones. More than the page shows, because the fragments of a run become one model there."""

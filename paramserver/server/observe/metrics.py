@@ -12,6 +12,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from paramserver.model.spec import Mode
+from paramserver.model.versions import may_be_published
 from paramserver.server.catalogue.state import Model
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.lag import STEPS_MS
@@ -19,8 +21,6 @@ from paramserver.server.observe.load import Load
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
 from paramserver.server.shard.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.spec import Mode
-from paramserver.wire.versions import may_be_published
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from paramserver.model.versions import whole_name
 from paramserver.server.observe.history import INTERVALS, WINDOW_S
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.tables.usage import totals
-from paramserver.wire.versions import whole_name
+from paramserver.wire.table_usage import totals
 
 MODELS_MAX = 100
 Summary = dict[str, Any]

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
+from paramserver.common.errors import Refusal
 from paramserver.server.catalogue.state import NodeState
 from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
 from paramserver.server.observe.model_summary import summaries
@@ -17,7 +18,6 @@ from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Refusal
 
 ASK_TIMEOUT_S = 1.0
 FRESH_S = 0.9

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Refusal
 
 ASK_TIMEOUT_S = 1.0
 CATCH_UP_S = 1.0

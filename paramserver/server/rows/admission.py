@@ -16,10 +16,10 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.numerics.tables.keys import Hashes, mixed
+from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, COUNTERS_PER_BLOCK, TableSpec
 from paramserver.server.rows.memory import reserved
 from paramserver.server.rows.state import OldBlocks
-from paramserver.wire.tables.keys import Hashes, mixed
-from paramserver.wire.tables.spec import ADMIT_AFTER_MAX, COUNTERS_PER_BLOCK, TableSpec
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 Indices: TypeAlias = npt.NDArray[np.intp]

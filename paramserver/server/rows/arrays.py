@@ -12,11 +12,8 @@ from functools import lru_cache
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.server.rows.index import Index
-from paramserver.server.rows.memory import reserved
-from paramserver.wire import kernels
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.tables.keys import (
+from paramserver.numerics import kernels
+from paramserver.numerics.tables.keys import (
     CHUNK_VALUES,
     GOLDEN,
     HASH,
@@ -29,9 +26,12 @@ from paramserver.wire.tables.keys import (
     mixed,
     taken,
 )
-from paramserver.wire.tables.optimizers import Rule, updated
-from paramserver.wire.tables.pages import STEP
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.numerics.tables.optimizers import Rule, updated
+from paramserver.numerics.tables.pages import STEP
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
+from paramserver.server.rows.index import Index
+from paramserver.server.rows.memory import reserved
 
 FREE = -1
 """The step of a row number whose row was evicted."""

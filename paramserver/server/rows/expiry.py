@@ -6,8 +6,8 @@ from collections import deque
 
 import numpy as np
 
+from paramserver.numerics.tables.keys import Hashes, Positions
 from paramserver.server.rows.arrays import FREE, RowArrays
-from paramserver.wire.tables.keys import Hashes, Positions
 
 _SCAN_STEPS = 64
 _ENTRY_COST = 32

@@ -13,13 +13,13 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.common.scratch_file import ScratchFile
+from paramserver.numerics.tables.keys import HASH, Hashes, Positions, as_items, taken
+from paramserver.numerics.tables.pages import STEP
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.rows.arrays import RowArrays
 from paramserver.server.rows.memory import reserved
 from paramserver.server.rows.state import OldRows
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.scratch_file import ScratchFile
-from paramserver.wire.tables.keys import HASH, Hashes, Positions, as_items, taken
-from paramserver.wire.tables.pages import STEP
 
 MEMORY_BYTES = 64 << 20
 """The values of kept rows beyond this size go to a temporary file."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.numerics import kernels
+from paramserver.numerics.tables.keys import GOLDEN, HASH, Hashes, Positions
 from paramserver.server.rows.memory import reserved
-from paramserver.wire import kernels
-from paramserver.wire.tables.keys import GOLDEN, HASH, Hashes, Positions
 
 
 class Index:

@@ -13,14 +13,14 @@ from dataclasses import astuple
 
 import numpy as np
 
+from paramserver.common.checksum import Buffer
+from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
+from paramserver.numerics.tables.pages import PAGE_BYTES, Page
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT
 from paramserver.server.rows.state import Counters, OldWeights
 from paramserver.server.rows.store import RowStore
 from paramserver.server.rows.views import View
-from paramserver.wire.checksum import Buffer
-from paramserver.wire.layout import FLOAT
-from paramserver.wire.tables.keys import HASH, Hashes, check_hashes
-from paramserver.wire.tables.pages import PAGE_BYTES, Page
-from paramserver.wire.tables.spec import TableSpec
 
 # Step, fingerprint, first step of the eviction log, its length, sets of old weights (-1: no step yet), counters.
 _HEAD = struct.Struct("<QQQQq6Q")

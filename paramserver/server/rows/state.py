@@ -9,10 +9,10 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.common.checksum import digest
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.wire.checksum import digest
-from paramserver.wire.layout import Flat
-from paramserver.wire.tables.keys import Hashes, Positions
+from paramserver.numerics.tables.keys import Hashes, Positions
+from paramserver.numerics.types import Flat
 
 OldBlocks: TypeAlias = tuple[npt.NDArray[np.int64], npt.NDArray[np.uint8]]
 

@@ -16,17 +16,17 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.keys import HASH, Hashes, Positions, buckets_of, check_hashes
+from paramserver.numerics.tables.optimizers import rule_of
+from paramserver.numerics.tables.pages import STEP, Page
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.rows.admission import AdmissionFilter
 from paramserver.server.rows.arrays import FREE, RowArrays
 from paramserver.server.rows.expiry import EvictionLog, Expiry
 from paramserver.server.rows.state import Counters, OldRows, OldWeights, StepGone, Undo, ViewLost, digest_of
 from paramserver.server.rows.views import View
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.tables.batches import Batch
-from paramserver.wire.tables.keys import HASH, Hashes, Positions, buckets_of, check_hashes
-from paramserver.wire.tables.optimizers import rule_of
-from paramserver.wire.tables.pages import STEP, Page
-from paramserver.wire.tables.spec import TableSpec
 
 __all__ = ["Counters", "RowStore", "StepGone", "View", "ViewLost"]
 

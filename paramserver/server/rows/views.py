@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
+from paramserver.numerics.tables.keys import HASH, HASHES_END, Hashes, Positions, below, buckets_of, initial_rows
+from paramserver.numerics.tables.pages import PAGE_BYTES, Page
+from paramserver.numerics.tables.spec import COUNTERS_PER_BLOCK, TableSpec
+from paramserver.numerics.types import Flat
 from paramserver.server.rows.admission import first_block_from, start_of_block
 from paramserver.server.rows.arrays import FREE, fingerprint_of
 from paramserver.server.rows.frozen import FrozenRows
 from paramserver.server.rows.state import StepGone, Undo, ViewLost
-from paramserver.wire.layout import Flat
-from paramserver.wire.tables.keys import HASH, HASHES_END, Hashes, Positions, below, buckets_of, initial_rows
-from paramserver.wire.tables.pages import PAGE_BYTES, Page
-from paramserver.wire.tables.spec import COUNTERS_PER_BLOCK, TableSpec
 
 if TYPE_CHECKING:
     from paramserver.server.rows.store import RowStore

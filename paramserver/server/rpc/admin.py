@@ -15,6 +15,7 @@ from paramserver.consensus.core.configuration import encode_configuration, next_
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Status
 from paramserver.consensus.core.protocols import RAFT
+from paramserver.numerics import kernels
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.protos import from_lease, from_shard
 from paramserver.server.catalogue.state import Model
@@ -28,7 +29,6 @@ from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.table.usage import table_states
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire import kernels
 
 SERVICE = "paramserver.v1.Admin"
 BLOCKS_MAX = 20_000

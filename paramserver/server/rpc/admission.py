@@ -13,10 +13,10 @@ from collections import Counter
 from collections.abc import Iterator
 from contextvars import ContextVar
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.rpc.connections import Connection, connection_of
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.security.tokens import CALLER
-from paramserver.wire.errors import Reason, Refusal
 
 IDENTITY: ContextVar[str] = ContextVar("identity", default="all")
 """Of the call that is being served, as people read it."""

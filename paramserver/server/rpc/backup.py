@@ -10,7 +10,10 @@ from __future__ import annotations
 
 import hashlib
 
+from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import NodeId
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.commands import history_of
 from paramserver.server.catalogue.leader import CatalogueLeader
@@ -23,9 +26,6 @@ from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.tokens import without_certificates
 from paramserver.server.security.clock import ClusterClock
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal, invalid
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import Mode
 
 NUMBER_MAX = 2**62
 """Of views and epochs, which go on from there."""

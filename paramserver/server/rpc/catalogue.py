@@ -11,7 +11,12 @@ from typing import Any
 import grpc
 from google.protobuf.message import Message
 
+from paramserver.common import checksum
+from paramserver.common.errors import invalid, refuse_problems
+from paramserver.common.names import NAME_CHARACTERS_MAX, name_problems
 from paramserver.consensus.core.interface import NodeId
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.model.versions import SEPARATOR
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.commands import PublishVersion, RollBack
 from paramserver.server.catalogue.leader import CatalogueLeader
@@ -27,11 +32,7 @@ from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.security.tokens import CALLER, check_model, forbidden, limited
 from paramserver.server.shard.commands import Loaded
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire import checksum
-from paramserver.wire.errors import invalid, refuse_problems
 from paramserver.wire.protos import check_spec_size, valid_spec_from_proto, view_to_proto
-from paramserver.wire.spec import NAME_CHARACTERS_MAX, Mode, ModelSpec, name_problems
-from paramserver.wire.versions import SEPARATOR
 
 SERVICE = "paramserver.v1.Catalogue"
 SECRET_BYTES = (16, 64)

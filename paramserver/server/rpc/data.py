@@ -21,8 +21,12 @@ from typing import TypeAlias
 import grpc
 import grpc.aio
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.mailbox import Mailbox, PostLetter
+from paramserver.net.lanes import VERSION as LANE_VERSION
+from paramserver.net.lanes import Lane, decode_answer, encode_offer
+from paramserver.numerics.codecs import Codec
 from paramserver.server.observe.load import Load, StreamLoad
 from paramserver.server.rpc.admission import Busy, Places
 from paramserver.server.rpc.calls import Calls, Context
@@ -40,11 +44,7 @@ from paramserver.server.security.tokens import check_model, limited
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.streams import Stream
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, decode_push, encode_block
-from paramserver.wire.lanes import VERSION as LANE_VERSION
-from paramserver.wire.lanes import Lane, decode_answer, encode_offer
 from paramserver.wire.protos import enum_value
 
 log = logging.getLogger(__name__)

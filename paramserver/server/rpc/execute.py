@@ -15,6 +15,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.server.catalogue.reconciler import ShardReply
@@ -23,7 +24,6 @@ from paramserver.server.rpc.groups import Groups, propose
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.shard import commands, results
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 
 SERVICE = "paramserver.v1.Internal"
 EXECUTE = f"/{SERVICE}/Execute"

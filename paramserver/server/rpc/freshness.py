@@ -14,12 +14,12 @@ from __future__ import annotations
 import asyncio
 import math
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
 from paramserver.consensus.runtime.interface import Refused
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups
-from paramserver.wire.errors import Reason, Refusal
 
 RETRY_AFTER_MS = 50
 HINT = "a majority of the group's nodes must be running and able to reach each other"

@@ -12,6 +12,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.configuration import members_of, node_of
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
@@ -20,8 +22,6 @@ from paramserver.consensus.runtime.interface import Outcome
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Members
 from paramserver.server.catalogue.state import Node, NodeState
 from paramserver.server.rpc.futures import result_of
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
 
 
 @dataclass(frozen=True, slots=True)

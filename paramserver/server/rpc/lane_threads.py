@@ -18,7 +18,7 @@ from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.mailbox import Mailbox
-from paramserver.wire import lanes
+from paramserver.net import lanes
 
 DEDICATED_MAX = 32
 POLLERS = 4

@@ -20,16 +20,16 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TypeVar
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.consensus.transport.addresses import listening, places
+from paramserver.net import lanes
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
 from paramserver.server.rpc.lane_threads import Callbacks, LaneThreadPool
 from paramserver.server.rpc.outbox import Outbox
 from paramserver.server.shard.streams import ArrivedFrames, Stream
-from paramserver.wire import lanes
-from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import PushFrame, block_header, join_push
 
 log = logging.getLogger(__name__)

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from dataclasses import fields
 
+from paramserver.common.errors import Problem
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server import defaults
-from paramserver.wire.errors import Problem
 
 MIB = 1 << 20
 SHARE_MIN = 64

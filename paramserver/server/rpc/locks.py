@@ -6,6 +6,9 @@ from fnmatch import fnmatchcase
 
 import grpc
 
+from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
+from paramserver.common.listing import listed
+from paramserver.common.names import composed, name_problems
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.locks.barriers import Arrival, Meeting
 from paramserver.server.catalogue.locks.records import AcquireLock, RaiseLockToken
@@ -16,10 +19,7 @@ from paramserver.server.rpc.catalogue import _caller, _length
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import CALLER, forbidden
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal, invalid, refuse_problems
-from paramserver.wire.listing import listed
 from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN, NUMBER_MAX, PARTIES_MAX, PARTY_BYTES
-from paramserver.wire.spec import composed, name_problems
 
 SERVICE = "paramserver.v1.Locks"
 PASSED_LISTED_MAX = 100

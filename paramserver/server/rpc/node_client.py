@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
 from paramserver.consensus.core.protocols import RAFT
@@ -21,7 +22,6 @@ from paramserver.server.rpc.execute import SERVICE
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 
 ASK_TIMEOUT_S = 1.0
 """For a node to say how it is."""

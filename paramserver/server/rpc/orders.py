@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.configuration import decode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, MembershipChange, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused, Transferred
@@ -23,7 +24,6 @@ from paramserver.server.rpc.groups import Groups, Hosted, propose
 from paramserver.server.shard import commands
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal, invalid
 
 T = TypeVar("T")
 

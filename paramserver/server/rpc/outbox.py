@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
+from paramserver.common.errors import Refusal
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.read_budget import Held
-from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus
 
 REPLIES_MAX = 64

@@ -14,8 +14,11 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from functools import partial
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
+from paramserver.model.spec import STEP_MAX
+from paramserver.numerics.codecs import Codec
 from paramserver.server.rpc.admission import Busy, Places
 from paramserver.server.rpc.calls import SERVER_DEADLINE_MS
 from paramserver.server.rpc.freshness import Confirmation, Freshness
@@ -25,9 +28,7 @@ from paramserver.server.rpc.limits import Limits
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.reads import BlockRead, Value, stale_epoch
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal, invalid
-from paramserver.wire.frames import STEP_MAX, BlockFrame, BlockStatus
+from paramserver.wire.frames import BlockFrame, BlockStatus
 
 BOUNDED_MS_MAX = 86_400_000
 """A longer bound is taken for a mistake. Without a bound, any committed state is served."""

@@ -1,4 +1,4 @@
-"""Sends the blocks of pulls on lanes (`paramserver.wire.lanes`), from where they lie.
+"""Sends the blocks of pulls on lanes (`paramserver.net.lanes`), from where they lie.
 
 Owns the lanes that clients keep open between two pulls. Invariants: one pull at a time has a lane, and a lane whose
 pull did not end well is closed; most lanes of a node are left for training, and one that no pull uses gives way to the
@@ -13,13 +13,13 @@ from collections.abc import Callable
 from functools import partial
 from types import TracebackType
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.runtime.mailbox import PostLetter
+from paramserver.net import lanes
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.lane_threads import Callbacks, LaneThreadPool
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire import lanes
-from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
 
 SHARE = 4

@@ -11,8 +11,12 @@ import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal, disk_full, invalid
+from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused
+from paramserver.model.spec import STEP_MAX
 from paramserver.server.known_answers import GROUPS
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
@@ -23,10 +27,6 @@ from paramserver.server.shard.masks import ranks_in
 from paramserver.server.shard.rank_values import AddGathered, PutState, order_of
 from paramserver.server.shard.results import Answer, RejectReason
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
-from paramserver.wire.frames import STEP_MAX
-from paramserver.wire.listing import listed
 
 WAIT_MS_MAX = 10_000
 _REASONS = {

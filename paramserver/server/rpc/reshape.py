@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 
+from paramserver.common.errors import invalid
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -29,7 +30,6 @@ from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.config import split_address
 from paramserver.server.rpc.calls import Context
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import invalid
 
 SECRET_BYTES = (16, 64)
 ADDRESS_CHARACTERS_MAX = 255

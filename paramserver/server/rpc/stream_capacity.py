@@ -9,13 +9,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode, ModelSpec
 from paramserver.server.catalogue.state import Model, ModelId
 from paramserver.server.rpc.admission import IDENTITY
 from paramserver.server.rpc.limits import Limits
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.layout import Layout
-from paramserver.wire.spec import Mode, ModelSpec
 
 
 class StreamCapacity:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.server.rows.store import StepGone, ViewLost
 from paramserver.server.table.shard import TableShard
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
 
 PAGES_THREAD = "pages"

@@ -11,7 +11,11 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
+from paramserver.model.spec import TABLES_MAX
+from paramserver.numerics.tables.keys import Hashes, check_hashes
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
@@ -23,12 +27,8 @@ from paramserver.server.shard.commands import LoadRows
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.table.shard import TableShard, buckets_of
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
-from paramserver.wire.spec import TABLES_MAX
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, unpack_keys
-from paramserver.wire.tables.keys import Hashes, check_hashes
 
 LOOKUP_THREAD = "lookup"
 REQUEST_BYTES_MAX = 8 * (LOOKUP_KEYS_MAX + TABLES_MAX) + 1024

@@ -7,6 +7,7 @@ for it.
 
 from __future__ import annotations
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -17,7 +18,6 @@ from paramserver.server.rpc.calls import Context
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import check_settled, first_ended
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal, invalid
 
 
 class TokensService:

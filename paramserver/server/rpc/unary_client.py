@@ -12,9 +12,9 @@ from typing import Any, TypeAlias, TypeVar
 import grpc.aio
 from google.protobuf.message import Message
 
-from paramserver.wire.channels import Options, open_async_channel
-from paramserver.wire.errors import ERROR_METADATA_KEY, Refusal
-from paramserver.wire.identity import Metadata
+from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
+from paramserver.net.channels import Options, open_async_channel
+from paramserver.net.identity import Metadata
 
 CHANNELS_MAX = 256
 CHANNEL_OPTIONS = (("grpc.use_local_subchannel_pool", 1),)

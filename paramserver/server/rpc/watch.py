@@ -13,13 +13,13 @@ from collections.abc import Sequence
 
 import grpc
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, GroupListener
 from paramserver.server.rpc.admission import Places
 from paramserver.server.rpc.calls import Calls, Context
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 
 SERVICE = "paramserver.v1.Watch"
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import grpc
 
-from paramserver.wire.tls import Certificates, Loaded
+from paramserver.net.tls import Certificates, Loaded
 
 
 def credentials(certificates: Certificates, address: str = "") -> grpc.ServerCredentials:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import lru_cache
 
-from paramserver.wire.tls import Certificates
+from paramserver.net.tls import Certificates
 
 LAST_PART = 0.1
 """Of a certificate's life: what is renewed by itself never gets there."""
@@ -44,6 +44,6 @@ def _near(life: tuple[float, float], now_s: float) -> str | None:
 @lru_cache(maxsize=4)
 def _lives(cert: bytes, ca: bytes) -> list[tuple[float, float]]:
     """The validity periods of the certificate and of its issuers, in Unix time."""
-    from paramserver.wire.tls_chain import chain
+    from paramserver.net.tls_chain import chain
 
     return [(one.not_valid_before_utc.timestamp(), one.not_valid_after_utc.timestamp()) for one in chain(cert, ca)]

@@ -15,14 +15,14 @@ from typing import Any, TypeAlias
 import grpc
 import grpc.aio
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.net.tls import is_node
+from paramserver.net.tls_problems import HOW, I_SPEAK_TLS
 from paramserver.server.catalogue.state import Role
 from paramserver.server.rpc.calls import abort
 from paramserver.server.rpc.connections import connection_of
 from paramserver.server.security.clock import READ_CLOCK
 from paramserver.server.security.tokens import CALLER, Caller, Tokens, audit
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.tls import is_node
-from paramserver.wire.tls_problems import HOW, I_SPEAK_TLS
 
 CHANGE_TOKENS = ("/paramserver.v1.Admin/Tokens", "/paramserver.v1.Admin/Restore")
 OF_NODES = ("/consensus.v1.Peer/", "/paramserver.v1.Internal/", READ_CLOCK)

@@ -15,7 +15,7 @@ import re
 import threading
 from collections.abc import Callable
 
-from paramserver.wire import tls_problems
+from paramserver.net import tls_problems
 
 FAILED = re.compile(r"Handshake failed with error \w+: error:\w+:[^:]*:[^:]*:(\w+)(?:: (.*))?")
 VERBOSITY = "GRPC_VERBOSITY"

@@ -11,9 +11,10 @@ import re
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
-from paramserver.wire import companions
-from paramserver.wire.spec import Mode, composed
-from paramserver.wire.versions import SEPARATOR, whole_name
+from paramserver.common.names import composed
+from paramserver.model import companions
+from paramserver.model.spec import Mode
+from paramserver.model.versions import SEPARATOR, whole_name
 
 INTERNAL = (
     (re.compile(r"0|[1-9][0-9]*"), Mode.ROUNDS),  # DiLoCo's fragments

@@ -12,7 +12,7 @@ import socket
 import ssl
 import time
 
-from paramserver.wire import flow, tls, tls_problems, tls_socket
+from paramserver.net import flow, tls, tls_problems, tls_socket
 
 log = logging.getLogger("paramserver")
 

@@ -17,12 +17,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue.state import AccessToken, Role
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.scope import covers
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.spec import Mode
 
 audit = logging.getLogger("paramserver.audit")
 

@@ -17,7 +17,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Protocol
 
+from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.runtime.interface import Outcome, Refused
+from paramserver.model.plan import decode_plan, disagreement
+from paramserver.model.spec import Mode
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import NO_NORM
 from paramserver.server.shard.encodings import EncodedBlock
 from paramserver.server.shard.gathers import Passed
 from paramserver.server.shard.kinds import sum_of
@@ -32,11 +37,7 @@ from paramserver.server.shard.spectator import Spectator
 from paramserver.server.shard.staging import ReleasedSums
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.streams import PushStream, StreamState
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
-from paramserver.wire.frames import NO_NORM, BlockFrame, BlockStatus, Hello, PushFrame, PushKind
-from paramserver.wire.plan import decode_plan, disagreement
-from paramserver.wire.spec import Mode
+from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
 
 SUM_THREAD = "sum"
 OF_OLD_STATE = frozenset({Reason.FAR_AHEAD, Reason.OUT_OF_ORDER})

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
+from paramserver.model import clocks
+from paramserver.model.plan import decode_plan
 from paramserver.server.shard.aggregation import SUM_THREAD, AggregatorHost, GradientAggregator, view_changed
 from paramserver.server.shard.encodings import EncodedBlock
 from paramserver.server.shard.kinds import sum_of
@@ -18,10 +21,7 @@ from paramserver.server.shard.open_sum import Complete, SumFailure, Summed
 from paramserver.server.shard.results import Duplicate, Rejected, Updated
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.streams import PushStream, StreamState
-from paramserver.wire import clocks
-from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
-from paramserver.wire.plan import decode_plan
 
 
 @dataclass(slots=True, eq=False)

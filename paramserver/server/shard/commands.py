@@ -36,19 +36,20 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model.spec import STEP_MAX, ModelSpec
+from paramserver.numerics import codecs
+from paramserver.numerics.codecs import Codec, Encoded, Values
+from paramserver.numerics.norms import NO_NORM, is_norm
+from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.server.messages import fill, read
 from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.masks import from_word, to_word
 from paramserver.server.shard.rank_values import AddGathered, PutState
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire import codecs
-from paramserver.wire.codecs import Codec, Encoded, Values
-from paramserver.wire.errors import Refusal
-from paramserver.wire.frames import NO_NORM, SCALARS_MAX, STEP_MAX, PushKind, is_norm, mask_bytes
-from paramserver.wire.layout import FLOAT, Flat
+from paramserver.wire.frames import SCALARS_MAX, PushKind, mask_bytes
 from paramserver.wire.protos import View, shared_spec_proto, spec_from_proto, view_from_proto, view_to_proto
-from paramserver.wire.spec import BLOCK_BYTES_MAX, ModelSpec
 
 UPDATE, INITIAL, LOADED, GROUPED, OTHER = 1, 2, 3, 4, 0x10
 STAGED, STAGED_GROUPED = 6, 7

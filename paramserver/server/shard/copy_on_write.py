@@ -14,7 +14,7 @@ import threading
 from collections.abc import Iterable
 from typing import TypeAlias
 
-from paramserver.wire.layout import Flat
+from paramserver.numerics.types import Flat
 
 Lent: TypeAlias = Flat | memoryview
 

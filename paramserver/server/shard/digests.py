@@ -20,13 +20,13 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeAlias
 
+from paramserver.common.checksum import DIGEST_BYTES
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import ReplicaId
 from paramserver.consensus.core.quorum import majority
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Updated
 from paramserver.server.shard.state import Published, Shard
-from paramserver.wire.checksum import DIGEST_BYTES
 
 Key: TypeAlias = tuple[int, int, int]
 """(model, block, version)."""

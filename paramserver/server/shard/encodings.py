@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, encode
-from paramserver.wire.layout import Flat
+from paramserver.common.checksum import crc32c
+from paramserver.numerics.codecs import Codec, encode
+from paramserver.numerics.types import Flat
 
 
 class EncodedBlock(NamedTuple):

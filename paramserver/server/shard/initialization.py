@@ -10,8 +10,13 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal, disk_full, invalid
+from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
+from paramserver.numerics.codecs import check_size, decode
+from paramserver.numerics.types import FLOAT
 from paramserver.server.known_answers import UNFINISHED
 from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
@@ -20,12 +25,7 @@ from paramserver.server.shard.proposer import Proposer
 from paramserver.server.shard.results import Rejected, RejectReason, Stored
 from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.streams import InitialStream, StreamState
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import check_size, decode
-from paramserver.wire.errors import Reason, Refusal, disk_full, invalid
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockFrame, BlockStatus, PushFrame, PushKind
-from paramserver.wire.layout import FLOAT
-from paramserver.wire.listing import listed
 
 
 class Initialization:

@@ -13,9 +13,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import GroupId, NodeId, Payload, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, WorkerThreads
+from paramserver.numerics.codecs import Codec
 from paramserver.server.known_answers import STRIPES
 from paramserver.server.shard.aggregation import SUM_THREAD, GradientAggregator, outlives_views, view_changed
 from paramserver.server.shard.async_pushes import aggregator_for
@@ -32,10 +35,7 @@ from paramserver.server.shard.spectator import Spectator
 from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.streams import InitialStream, PushStream, Sink, Stream, StreamState
 from paramserver.server.shard.window import SumWindow
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal, invalid
 from paramserver.wire.frames import Hello
-from paramserver.wire.listing import listed
 
 T = TypeVar("T")
 ALARMS_KEPT = 64

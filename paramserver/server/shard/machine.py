@@ -16,8 +16,14 @@ from pathlib import Path
 
 import numpy as np
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Entry, GroupId, Payload
+from paramserver.model import clocks
+from paramserver.model.plan import decode_plan
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.model.table_limits import limits_of
+from paramserver.numerics.norms import SKIPPED
 from paramserver.server.shard import snapshots
 from paramserver.server.shard.commands import (
     ApplyStaged,
@@ -45,12 +51,7 @@ from paramserver.server.shard.rank_values import AddGathered, PutState, ValuesRe
 from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Result, Several, Stored, Updated
 from paramserver.server.shard.state import Shard, Staged, first_info
 from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Hold, Pin, RateFrom
-from paramserver.wire import clocks
-from paramserver.wire.errors import Refusal
-from paramserver.wire.frames import NEXT_WEIGHTS_PART, SKIPPED, PushKind
-from paramserver.wire.plan import decode_plan
-from paramserver.wire.spec import Mode, ModelSpec
-from paramserver.wire.tables.limits import limits_of
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
 
 
 class StepOrder(Enum):

@@ -17,13 +17,12 @@ from functools import reduce
 
 import numpy as np
 
+from paramserver.common.checksum import crc32c, joined_crc32c
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock, encode_update, new_buffer
-from paramserver.server.shard.encodings import EncodedBlock
-from paramserver.server.shard.state import ShardInfo
-from paramserver.wire.buffers import SentBuffers, average
-from paramserver.wire.checksum import crc32c, joined_crc32c
-from paramserver.wire.codecs import (
+from paramserver.model.round_buffers import SentBuffers, average
+from paramserver.model.spec import Mode
+from paramserver.numerics.codecs import (
     LARGEST,
     Codec,
     Values,
@@ -35,13 +34,14 @@ from paramserver.wire.codecs import (
     payload_bytes,
     scan,
 )
-from paramserver.wire.errors import Reason, Refusal, invalid
-from paramserver.wire.frames import NO_NORM, SKIPPED, PushFrame, PushKind
-from paramserver.wire.gradient_codecs import check_size, received
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.norms import norm_of
-from paramserver.wire.spec import Mode
-from paramserver.wire.tree import TreeSum, weighted
+from paramserver.numerics.gradient_codecs import check_size, received
+from paramserver.numerics.norms import NO_NORM, SKIPPED, norm_of
+from paramserver.numerics.sum_tree import TreeSum, weighted
+from paramserver.numerics.types import FLOAT, Flat
+from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock, encode_update, new_buffer
+from paramserver.server.shard.encodings import EncodedBlock
+from paramserver.server.shard.state import ShardInfo
+from paramserver.wire.frames import PushFrame, PushKind
 
 
 @dataclass(frozen=True, slots=True)

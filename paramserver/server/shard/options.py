@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import fields
 
+from paramserver.common.errors import Problem
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server import defaults
-from paramserver.wire.errors import Problem
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

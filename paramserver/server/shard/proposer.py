@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.consensus.runtime.interface import Outcome
 from paramserver.server.shard.effects import Effects
 from paramserver.server.shard.streams import Stream
 from paramserver.server.shard.window import SumWindow
-from paramserver.wire.errors import Refusal
 
 T = TypeVar("T")
 

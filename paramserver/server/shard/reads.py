@@ -11,14 +11,14 @@ import operator
 from collections.abc import Callable
 from dataclasses import replace
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.numerics.codecs import Codec
 from paramserver.server.shard.encodings import Encodings
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.state import Kept, Shard
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal, invalid
 
 SERVED_KEPT = 8
 """Versions of a block whose pulls are counted; older ones are forgotten."""

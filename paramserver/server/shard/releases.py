@@ -5,8 +5,8 @@ This is state of a leader, not of the log. It is dropped when the streams end, a
 
 from __future__ import annotations
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.shard.masks import ranks_in
-from paramserver.wire.errors import Reason, Refusal
 
 
 class Releases:

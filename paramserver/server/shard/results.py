@@ -10,12 +10,12 @@ from enum import StrEnum
 from typing import TypeAlias
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.types import Flat
 from paramserver.server.shard.encodings import Encodings
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs
-from paramserver.wire.codecs import Codec
-from paramserver.wire.frames import NO_NORM
-from paramserver.wire.layout import Flat
 
 
 class RejectReason(StrEnum):

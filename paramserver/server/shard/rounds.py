@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.numerics.norms import NO_NORM
 from paramserver.server.shard.kinds import Sum
 from paramserver.server.shard.open_sum import Complete, Summed
 from paramserver.server.shard.streams import PushStream
-from paramserver.wire.frames import NO_NORM
 
 
 @dataclass(slots=True, eq=False)

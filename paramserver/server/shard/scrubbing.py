@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from paramserver.common.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import APPLY_THREAD, WorkerThreads
 from paramserver.server.shard.digests import Key
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.state import Shard
-from paramserver.wire.checksum import crc32c
 
 SCRUB_THREAD = "scrub"
 BLOCKS_A_TURN = 8

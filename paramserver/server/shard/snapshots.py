@@ -25,6 +25,10 @@ from typing import TypeAlias
 import numpy as np
 from google.protobuf.message import DecodeError
 
+from paramserver.common.checksum import DIGEST_BYTES, crc32c
+from paramserver.common.errors import Refusal
+from paramserver.model.grouped_update import first_scalars
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.commands import UpdateBlock, create_from_proto, create_to_proto, decode
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
@@ -34,10 +38,6 @@ from paramserver.server.shard.rank_values import Gathered, RankValues
 from paramserver.server.shard.state import DIGESTS_KEPT, Kept, Private, Published, Shard, Staged, first_info
 from paramserver.server.shard.step_state import Hold, Pin, RateFrom, Steps
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import DIGEST_BYTES, crc32c
-from paramserver.wire.errors import Refusal
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.optimizers.groups import first_scalars
 from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
 

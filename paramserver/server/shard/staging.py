@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import groupby
 
+from paramserver.common.checksum import crc32c
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.server.shard.commands import ApplyStaged, CreateShard, encode
 from paramserver.server.shard.proposer import Proposer
 from paramserver.server.shard.rounds import Round
-from paramserver.wire.checksum import crc32c
 
 COMMAND_BYTES_MAX = 16 << 20
 """The weights that one command updates. A snapshot that is being written must have room for all their old versions."""

@@ -15,25 +15,26 @@ from dataclasses import field, replace
 
 import numpy as np
 
+from paramserver.common.checksum import block_digest, crc32c
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model import clocks, grouped_update
+from paramserver.model.layout import Layout
+from paramserver.model.plan import decode_plan
+from paramserver.model.spec import Mode, NonFinite, Reduction
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.optimizers.interface import Checksum, Update
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.commands import CreateShard, Loaded, LoadRows, Target, UpdateBlock
 from paramserver.server.shard.copy_on_write import BorrowedBlock, CopyOnWriteCost, Lent
 from paramserver.server.shard.encodings import Encodings
 from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.rank_values import NO_VALUES, RankValues
 from paramserver.server.shard.step_state import NO_STEPS, Pin, RateFrom, Steps
-from paramserver.wire import clocks
 from paramserver.wire.block_runs import Runs, below, describe, runs_of, shard_blocks
-from paramserver.wire.checksum import block_digest, crc32c
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal, invalid
-from paramserver.wire.frames import NEXT_WEIGHTS_PART, NO_NORM
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.optimizers import groups
-from paramserver.wire.optimizers.interface import Checksum, Update
-from paramserver.wire.plan import decode_plan
+from paramserver.wire.frames import NEXT_WEIGHTS_PART
 from paramserver.wire.protos import View
-from paramserver.wire.spec import Mode, NonFinite, Reduction
 
 DIGESTS_KEPT = 8
 """For each block."""
@@ -275,7 +276,7 @@ class Shard:
         wanted = self.info.create.loaded is not None
         if loaded is not wanted:
             return "they are of a checkpoint" if loaded else "its values come from a checkpoint"
-        numbers = len(groups.first_scalars(self.info.layout, block)) if wanted and part == 0 else 0
+        numbers = len(grouped_update.first_scalars(self.info.layout, block)) if wanted and part == 0 else 0
         slots = 0 if self.info.layout.holds_buffers(block) else self.slots
         parts = (*range(1 + slots), NEXT_WEIGHTS_PART) if wanted else (0,)
         if part not in parts or len(scalars) != numbers:
@@ -283,7 +284,7 @@ class Shard:
         spec = self.info.create.spec
         if spec.mode.asynchronous and (part == NEXT_WEIGHTS_PART or not clocks.are_valid(scalars[-spec.ranks :])):
             return "an unfinished step or invalid clocks of an asynchronous model"
-        if scalars and self.info.create.spec.param_groups and not groups.are_valid(scalars):
+        if scalars and self.info.create.spec.param_groups and not grouped_update.are_valid(scalars):
             return "numbers that are not a norm and counts of updates"
         return ""
 
@@ -329,7 +330,7 @@ class Shard:
         weights.flags.writeable = False
         before = self.private[index]
         slots = tuple(np.zeros(weights.size, FLOAT) for _ in range(self.slots_of(index)))
-        first_scalars = groups.first_scalars(self.info.layout, self.info.block_at(index))
+        first_scalars = grouped_update.first_scalars(self.info.layout, self.info.block_at(index))
         if before.parts and before.initial_epoch == epoch:
             self._release(index, _buffers(self.published[index]))
             self.private[index] = replace(before, scalars=scalars or first_scalars)
@@ -411,7 +412,9 @@ class Shard:
             scalars = self._optimizer.update(update)
         else:
             plan = decode_plan(grouped.plan, self.info.create.spec)
-            scalars = groups.update_block(self.info.layout, command.block, update, plan, grouped.absent, grouped.norm)
+            scalars = grouped_update.update_block(
+                self.info.layout, command.block, update, plan, grouped.absent, grouped.norm
+            )
         if slots_out is not private.slots:
             self._release(index, private.slots)
         self.private[index] = Private(slots_out, (*scalars, *ticks), private.initial_epoch, private.parts)

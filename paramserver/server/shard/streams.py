@@ -13,9 +13,9 @@ from dataclasses import replace
 from enum import Enum
 from typing import Protocol, TypeAlias
 
-from paramserver.wire.errors import Reason, Refusal, invalid
+from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.model.spec import BLOCK_BYTES_MIN
 from paramserver.wire.frames import BlockFrame, Hello, PushFrame, PushKind
-from paramserver.wire.spec import BLOCK_BYTES_MIN
 from paramserver.wire.table_frames import CONTRIBUTION_BYTES_MAX
 
 Admitted: TypeAlias = Callable[[], None]

@@ -15,10 +15,11 @@ from __future__ import annotations
 import struct
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.server.shard.commands import FORMAT, HEADER_BYTES, Grouped, UpdateBlock
 from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.masks import from_word, to_word
-from paramserver.wire.frames import NO_NORM, PushKind, is_norm
+from paramserver.wire.frames import PushKind
 from paramserver.wire.table_frames import Bytes
 
 ROWS = 5

@@ -13,20 +13,20 @@ from functools import reduce
 
 import numpy as np
 
+from paramserver.common.checksum import crc32c, joined_crc32c
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model.spec import NonFinite
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import NO_NORM, SKIPPED, exact_sum
+from paramserver.numerics.tables.batches import merged, norms
 from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock
 from paramserver.server.shard.open_sum import Complete, SumFailure, Summed, check_crc
 from paramserver.server.shard.state import ShardInfo
 from paramserver.server.table.commands import UpdateRows, header
 from paramserver.server.table.shard import buckets_of
-from paramserver.wire.checksum import crc32c, joined_crc32c
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal, invalid
-from paramserver.wire.frames import NO_NORM, PAYLOAD_BYTES_MAX, SKIPPED, PushFrame, PushKind
-from paramserver.wire.norms import exact_sum
-from paramserver.wire.spec import NonFinite
+from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, PushKind
 from paramserver.wire.table_frames import Batches, cut, first_non_finite, joined, pack, unpack
-from paramserver.wire.tables.batches import merged, norms
 
 
 @dataclass(frozen=True, slots=True)

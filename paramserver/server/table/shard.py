@@ -16,7 +16,17 @@ from pathlib import Path
 
 import numpy as np
 
+from paramserver.common.checksum import block_digest
+from paramserver.common.errors import Refusal
 from paramserver.consensus.storage.errors import StorageFull
+from paramserver.model import clocks
+from paramserver.model.grouped_update import first_scalars
+from paramserver.model.plan import decode_plan, table_rates
+from paramserver.model.table_limits import grown
+from paramserver.numerics.norms import clip_divisor
+from paramserver.numerics.tables.keys import Hashes
+from paramserver.numerics.tables.pages import Page
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.rows import snapshots
 from paramserver.server.rows.store import RowStore, StepGone, View, ViewLost
 from paramserver.server.shard.commands import LoadRows, UpdateBlock
@@ -25,18 +35,8 @@ from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.step_state import Steps
 from paramserver.server.table.alarms import warnings_of
 from paramserver.server.table.commands import UpdateRows, decode_rows, encode_rows
-from paramserver.wire import clocks
-from paramserver.wire.checksum import block_digest
-from paramserver.wire.errors import Refusal
-from paramserver.wire.layout import FLOAT, Flat
-from paramserver.wire.norms import clip_divisor
-from paramserver.wire.optimizers.groups import first_scalars
-from paramserver.wire.plan import decode_plan, table_rates
 from paramserver.wire.protos import View as RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
-from paramserver.wire.tables.keys import Hashes
-from paramserver.wire.tables.limits import grown
-from paramserver.wire.tables.pages import Page
 
 _COUNT = struct.Struct("<I")
 _WARNINGS_MAX = 3

@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 
 from benchmarks.gpu import checks
-from paramserver.wire.codecs import Codec
-from paramserver.wire.optimizers import Sgd, sgd
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.optimizers import Sgd, sgd
 from paramserver.worker import device as devices
 from paramserver.worker import errors
 from paramserver.worker.client import connect

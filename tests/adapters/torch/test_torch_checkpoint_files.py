@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from paramserver.errors import CheckpointError, InvalidArgument
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
 from paramserver.worker.publish.checkpoints import read
 from paramserver.worker.publish.contents import Contents, packed
 

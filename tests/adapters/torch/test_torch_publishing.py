@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from paramserver import errors
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
 from paramserver.worker.publish.contents import Contents, packed
 
 

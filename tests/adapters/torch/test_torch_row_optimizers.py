@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import paramserver
+from paramserver.numerics.tables.batches import summed
+from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.server.rows.store import RowStore
-from paramserver.wire.tables.batches import summed
-from paramserver.wire.tables.keys import distinct, hashed
 
 ROWS, DIM, STEPS = 40, 11, 30
 ALL = hashed(np.arange(ROWS))

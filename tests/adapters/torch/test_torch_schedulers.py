@@ -11,8 +11,8 @@ from torch.optim import lr_scheduler as schedulers
 
 import paramserver
 from paramserver import errors
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
-from paramserver.wire.optimizers import OptimizerSpec
 from paramserver.worker.client import Client
 from tests.adapters.torch.kit import loss_of, net_of, plain, usual
 from tests.unit.worker.fake import FakeCluster

@@ -18,8 +18,8 @@ import torch
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster
+from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
-from paramserver.wire.optimizers import OptimizerSpec
 
 ROOT = Path(__file__).parents[3]
 STEPS = 200

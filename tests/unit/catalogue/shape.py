@@ -7,6 +7,8 @@ import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.configuration import members_of, next_replica_of
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind, Home, ReplicaId
 from paramserver.server.catalogue import commands
@@ -18,8 +20,6 @@ from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Placem
 from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Node, NodeState
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
 
 SECRET = b"s" * 32
 

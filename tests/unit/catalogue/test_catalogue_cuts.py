@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.backups import cuts, pins
 from paramserver.server.catalogue.commands import Envelope, PinModel, TakeCut, decode, encode
 from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS, LeaseClock
@@ -16,7 +17,6 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Pin, PinStage
 from paramserver.server.shard.commands import PinShard, Small
-from paramserver.wire.errors import Reason, Refusal
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
 from tests.unit.catalogue.test_catalogue_pins import Groups
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue.commands import ClaimRank, CreateModel, ExpireLease, ReleaseRank
 from paramserver.server.catalogue.sessions import Answer
-from paramserver.wire.spec import Mode
 from tests.unit.catalogue.test_catalogue_machine import Driver, spec
 
 

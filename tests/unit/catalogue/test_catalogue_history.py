@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.errors import Reason
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue.backups.history import restore
 from paramserver.server.catalogue.commands import Envelope, RestoreHistory, decode, encode
 from paramserver.server.catalogue.rounds.rosters import set_roster
 from paramserver.server.catalogue.state import Member, PublishedVersion, Round
-from paramserver.wire.errors import Reason
-from paramserver.wire.spec import Mode
 from tests.unit.catalogue.test_catalogue_rounds import MODEL, after, member, roster
 
 ROUNDS = tuple(Round(number, 5 + 2 * number, (Member(0, 0, 30), Member(2, 0, 10)), (1,)) for number in range(3))

@@ -9,17 +9,17 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Entry, EntryKind
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused, Unknown
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import Sgd, adamw
 from paramserver.server.catalogue.leader import Caller, CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import Model, Node
 from paramserver.server.shard.commands import CreateShard, Loaded, OpenShard, SetView, Small
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.optimizers import Sgd, adamw
-from paramserver.wire.spec import ModelSpec, TensorSpec
 from tests.unit import skipping
 
 SPEC = ModelSpec("m", (TensorSpec("w", (3 * 1024,)),), Sgd(0.1), 2, block_bytes=4096)

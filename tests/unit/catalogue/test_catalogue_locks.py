@@ -11,6 +11,7 @@ import pytest
 
 from paramserver.admin.backup import lock_token_floor
 from paramserver.admin.backup_folder import BackupError, Manifest
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import Refused
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.locks import barriers, records
@@ -18,7 +19,6 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.security.clock import ClusterClock
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
 
 STORED = Path(__file__).parents[2] / "compat" / "catalogue-6.snapshot"

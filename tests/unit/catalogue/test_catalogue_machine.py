@@ -5,7 +5,11 @@ from collections.abc import Callable
 
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason
 from paramserver.consensus.core.interface import Entry, EntryKind
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import Sgd
 from paramserver.server.catalogue import commands, sessions
 from paramserver.server.catalogue.commands import (
     ClaimInitialization,
@@ -24,10 +28,6 @@ from paramserver.server.catalogue.commands import (
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import ANSWERS_MAX, Answer
 from paramserver.server.catalogue.state import Node
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason
-from paramserver.wire.optimizers import Sgd
-from paramserver.wire.spec import ModelSpec, TensorSpec
 
 GROUPS = (1, 2, 3)
 BLOCK_BYTES = 4096

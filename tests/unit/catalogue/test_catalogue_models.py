@@ -8,6 +8,9 @@ from dataclasses import replace
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.spec import TensorSpec
+from paramserver.numerics.optimizers import sgd
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.commands import (
     CreateModel,
@@ -22,9 +25,6 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import Leaving, Model, RateStage
 from paramserver.server.shard.commands import CreateShard, DeleteShard, Loaded, OpenShard, Small
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.spec import TensorSpec
 from tests.unit.catalogue.test_catalogue_leader import SECRET, SPEC, World, refused, run
 
 FILE = Loaded(7, ((3, 0.5), (9, 0.25)))

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.placement import draining, planning, replica_moves
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeState
-from paramserver.wire.errors import Reason, Refusal
 from tests.unit.catalogue.shape import FakeCluster, uuid
 
 STEPS_MAX = 20_000

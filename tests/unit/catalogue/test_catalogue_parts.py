@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.common.errors import Reason
 from paramserver.server.catalogue.commands import RollBack
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.wire.errors import Reason
 from tests.unit.catalogue.test_catalogue_leader import SECRET, World, refused, run
 from tests.unit.catalogue.test_catalogue_publishing import Publishing
 

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.backups import pins
 from paramserver.server.catalogue.commands import Envelope, PinAdvanced, PinModel, ReleasePin, decode, encode
@@ -14,7 +15,6 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import Model, PinStage
 from paramserver.server.shard.commands import HoldShard, PinShard, Small, UnpinShard
 from paramserver.server.shard.results import RejectReason
-from paramserver.wire.errors import Reason, Refusal
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import Outcome
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.commands import (
@@ -27,7 +28,6 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import Model, PublishedVersion
 from paramserver.server.shard.commands import Loaded, OpenShard
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.worker.publish.staging import weights_spec
 from tests.unit.catalogue.test_catalogue_leader import SECRET, World, refused, run
 

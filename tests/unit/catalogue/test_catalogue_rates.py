@@ -8,6 +8,8 @@ import math
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics.types import float32
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.commands import ChangeRate, Envelope, RateAdvanced, decode, encode
 from paramserver.server.catalogue.models import rates
@@ -15,8 +17,6 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import Model, RateChange, RateStage
 from paramserver.server.shard.commands import HoldShard, SetRate, Small
 from paramserver.server.shard.results import RejectReason
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.spec import float32
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
 
 

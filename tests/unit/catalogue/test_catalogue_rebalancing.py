@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 import paramserver
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.commands import CreateModel, Envelope
 from paramserver.server.catalogue.models.admission import MemoryAdmission
 from paramserver.server.catalogue.models.sharding import Rule
@@ -18,7 +19,6 @@ from paramserver.server.catalogue.placement.administration import (
 )
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import Reshape
-from paramserver.wire.errors import Reason, Refusal
 from tests.unit import skipping
 from tests.unit.catalogue.shape import SECRET, FakeCluster
 

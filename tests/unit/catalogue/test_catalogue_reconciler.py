@@ -4,6 +4,8 @@ import asyncio
 from dataclasses import replace
 from typing import Any
 
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import sgd
 from paramserver.server.catalogue.reconciler import (
     AT_ONCE_MAX,
     COMMANDS_MAX,
@@ -13,9 +15,7 @@ from paramserver.server.catalogue.reconciler import (
     ShardReply,
 )
 from paramserver.server.catalogue.state import Model, Shard
-from paramserver.wire.optimizers import sgd
 from paramserver.wire.protos import View
-from paramserver.wire.spec import ModelSpec, TensorSpec
 
 SPEC = ModelSpec(name="m", tensors=(TensorSpec("t", (2048,)),), optimizer=sgd(0.1), ranks=1, block_bytes=4096)
 

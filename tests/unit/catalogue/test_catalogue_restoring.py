@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import patch
 
+from paramserver.common.errors import Reason
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.state import AccessToken, Role
 from paramserver.server.rpc.backup import BackupService
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
 
 ADMIN = AccessToken("aa", bytes(range(32)), Role.ADMIN)

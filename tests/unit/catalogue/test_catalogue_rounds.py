@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from paramserver.common.errors import Reason
+from paramserver.model.spec import Mode, ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import Sgd
 from paramserver.server.catalogue.commands import Envelope, SetRoster, decode, encode
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.rounds.readiness import Readiness
 from paramserver.server.catalogue.rounds.rosters import set_roster
 from paramserver.server.catalogue.state import Lease, Member, Model, Round, Shard
-from paramserver.wire.errors import Reason
-from paramserver.wire.optimizers import Sgd
 from paramserver.wire.protos import View
-from paramserver.wire.spec import Mode, ModelSpec, TensorSpec
 
 STORED = Path(__file__).parents[2] / "compat" / "catalogue-rounds.snapshot"
 SPEC = ModelSpec(

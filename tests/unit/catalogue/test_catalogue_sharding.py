@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.common.checksum import crc32c
 from paramserver.consensus.core.interface import Entry, EntryKind
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import Sgd
 from paramserver.server.catalogue import commands, snapshots
 from paramserver.server.catalogue.commands import BadCommand, CreateModel, Envelope
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.sharding import Rule, loads, place, shard_bytes
 from paramserver.server.catalogue.state import Model, Shard
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import Sgd
 from paramserver.wire.protos import View, spec_to_proto
-from paramserver.wire.spec import ModelSpec, TensorSpec
 
 BLOCK = 4096
 COMPAT = Path(__file__).resolve().parents[2] / "compat"

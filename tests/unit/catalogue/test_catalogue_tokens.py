@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
+from paramserver.common.errors import Reason
 from paramserver.server.catalogue import commands, protos, snapshots
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import AccessToken, Role
 from paramserver.server.catalogue.tokens import records
 from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken, change
-from paramserver.wire.errors import Reason
 
 ADMIN = AccessToken("aa", bytes(range(32)), Role.ADMIN)
 WORKER = AccessToken("bb", bytes(32), Role.WORKER, "run1*", 1_800_000_000)

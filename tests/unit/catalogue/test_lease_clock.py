@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import Sgd
 from paramserver.server.catalogue.commands import ExpireLease
 from paramserver.server.catalogue.ranks.leases import LeaseClock, LeaseKey
 from paramserver.server.catalogue.state import InitializationLease, Lease, Model, Shard
-from paramserver.wire.optimizers import Sgd
 from paramserver.wire.protos import View
-from paramserver.wire.spec import ModelSpec, TensorSpec
 
 SPEC = ModelSpec("m", (TensorSpec("w", (4,)),), Sgd(0.1), 2)
 BARE = Model(

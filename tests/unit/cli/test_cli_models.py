@@ -17,7 +17,7 @@ from paramserver.cli import codes, entry, models
 from paramserver.cli.changes import ASK_TIMEOUT_S
 from paramserver.cli.flags import Values
 from paramserver.errors import NotFound, Unavailable
-from paramserver.wire.spec import Mode
+from paramserver.model.spec import Mode
 from paramserver.worker.cluster.catalogue import Round, RoundMember
 
 BOTH = (RoundMember(0, 50, 1000), RoundMember(3, 20, 1000))

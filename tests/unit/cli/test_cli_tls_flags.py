@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver.cli import codes, entry
-from paramserver.wire import tls
+from paramserver.net import tls
 
 
 def test_what_is_missing_is_named_as_flag_and_as_variable(

@@ -17,7 +17,7 @@ from paramserver.cli.recorder import Recorder
 from paramserver.cli.show import Facts, LiveScreen, PlainScreen, box, screen
 from paramserver.lab import records
 from paramserver.lab.demo import DemoOptions
-from paramserver.wire.codecs import Codec
+from paramserver.numerics.codecs import Codec
 from paramserver.worker import errors
 from paramserver.worker.data.idx import BAD_ROWS
 from paramserver.worker.reference import events

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.spec import ModelSpec, NonFinite, TensorSpec
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, NonFinite, TensorSpec
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker import device as devices
 from paramserver.worker.device import dlpack
 from tests.unit.device.standin import World, installed

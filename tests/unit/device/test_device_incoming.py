@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.codecs import Codec, Encoded, decode, encode
+from paramserver.numerics.codecs import Codec, Encoded, decode, encode
 from paramserver.worker.device import incoming
 from paramserver.worker.device.incoming import Incoming
 from tests.unit.device.helpers import EARLY, KINDS, device_of, layout_of, random_gradients

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from benchmarks.gpu.checks import hard_floats, same
-from paramserver.wire.codecs import Codec, Encoded, encode, first_beyond, floats
+from paramserver.numerics.codecs import Codec, Encoded, encode, first_beyond, floats
 from paramserver.worker.device import kernels
 from tests.unit.device.standin import compiled, reference
 

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.codecs import Codec, decode, encode
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
+from paramserver.numerics.codecs import Codec, decode, encode
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.device.scaling import LossScale
 from paramserver.worker.link import Link

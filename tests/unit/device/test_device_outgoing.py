@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.codecs import Codec, Encoded, encode, floats
+from paramserver.numerics.codecs import Codec, Encoded, encode, floats
 from paramserver.worker.device.kernels import LIMITS
 from paramserver.worker.device.outgoing import Outgoing
 from paramserver.worker.errors import InvalidArgument

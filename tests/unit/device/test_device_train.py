@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.codecs import Codec
-from paramserver.wire.optimizers import Sgd
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.optimizers import Sgd
 from paramserver.worker import errors
 from paramserver.worker.client import connect
 from paramserver.worker.reference import train as loop

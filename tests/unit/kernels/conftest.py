@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.wire import kernels
+from paramserver.numerics import kernels
 
 
 @pytest.fixture(params=["baseline", "avx2", "avx512"])

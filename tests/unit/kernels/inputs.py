@@ -9,8 +9,8 @@ from unittest import mock
 
 import numpy as np
 
-from paramserver.wire import kernels
-from paramserver.wire.codecs import Codec, Encoded, Values
+from paramserver.numerics import kernels
+from paramserver.numerics.codecs import Codec, Encoded, Values
 
 CASES = int(os.environ.get("KERNEL_CASES", "40"))
 """Cases per test. `make test-sanitizers` raises it."""

@@ -7,14 +7,14 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.numerics import codecs, gradient_codecs, kernels
+from paramserver.numerics.codecs import SCHEMES, Codec
+from paramserver.numerics.norms import norm_of
+from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec
+from paramserver.numerics.optimizers.interface import Checksum, Update
+from paramserver.numerics.types import GradientCodec
 from paramserver.server.known_answers import check_arithmetic
-from paramserver.wire import codecs, gradient_codecs, kernels
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import SCHEMES, Codec
-from paramserver.wire.norms import norm_of
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec
-from paramserver.wire.optimizers.interface import Checksum, Update
-from paramserver.wire.spec import GradientCodec
 from tests.unit.kernels.inputs import cases, floats, placed, same_with_numpy, values
 
 pytestmark = pytest.mark.usefixtures("native")

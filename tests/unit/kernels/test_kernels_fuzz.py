@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.codecs import Codec
+from paramserver.numerics.codecs import Codec
 from tests.unit.kernels.inputs import cases, placed
 
 LOOPS = {"sgd": (3, 0), "momentum": (5, 1), "adam": (9, 2), "adagrad": (5, 1), "rmsprop": (7, 2)}

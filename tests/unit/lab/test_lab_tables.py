@@ -12,9 +12,9 @@ from paramserver.cli import codes, main
 from paramserver.lab.chaos import counted_rows
 from paramserver.lab.chaos.counting import RANKS, Count
 from paramserver.lab.tables_demo import TablesOptions, Trained, judged
+from paramserver.numerics.tables.batches import merged, summed
+from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.server.rows.store import RowStore
-from paramserver.wire.tables.batches import merged, summed
-from paramserver.wire.tables.keys import distinct, hashed
 
 
 def counts(expiry=counted_rows.EXPIRY, factor_of_step_100=1):

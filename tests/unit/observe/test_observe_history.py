@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from paramserver.consensus.runtime.interface import Committed
+from paramserver.model.spec import Mode
 from paramserver.server.observe import picture
 from paramserver.server.observe.contribution import MODELS_MAX, Contribution
 from paramserver.server.observe.history import INTERVALS, WINDOW_S
@@ -17,7 +18,6 @@ from paramserver.server.observe.load import Load
 from paramserver.server.observe.model_summary import summaries
 from paramserver.server.observe.steps import StepFigures
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.spec import Mode
 
 
 class Node:

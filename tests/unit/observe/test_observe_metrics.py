@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from paramserver.consensus.runtime.interface import Committed, Refused
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue.state import Member, Round
 from paramserver.server.observe.disk_space import DiskSpace, Space
 from paramserver.server.observe.load import MODELS_MAX as LOADS_MAX
@@ -17,7 +18,6 @@ from paramserver.server.observe.load import Load
 from paramserver.server.observe.metrics import GAUGES, MODELS_MAX, RANK_SERIES_MAX, Metrics
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.spec import Mode
 
 
 class Clock:

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from paramserver import http
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.observe import picture, watchers
 from paramserver.server.observe.incidents import KEPT, Incidents
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 
 PAGE = (watchers.resources.files(watchers.__package__) / watchers.PAGE).read_text()
 

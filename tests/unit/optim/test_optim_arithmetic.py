@@ -7,10 +7,10 @@ import threading
 import numpy as np
 import pytest
 
+from paramserver.numerics.optimizers import OPTIMIZERS, Adam, OptimizerSpec, RMSprop, adagrad, adamw, rmsprop, sgd
+from paramserver.numerics.optimizers.interface import CHUNK_ELEMENTS, Update
 from paramserver.server import known_answers
 from paramserver.wire.frames import SCALARS_MAX
-from paramserver.wire.optimizers import OPTIMIZERS, Adam, OptimizerSpec, RMSprop, adagrad, adamw, rmsprop, sgd
-from paramserver.wire.optimizers.interface import CHUNK_ELEMENTS, Update
 
 EXAMPLES = [example for optimizer in OPTIMIZERS.values() for example in optimizer.examples()]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.wire.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
-from paramserver.wire.optimizers.interface import Update
+from paramserver.numerics.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
+from paramserver.numerics.optimizers.interface import Update
 from tests.unit.optim.torch_values import CASES, ELEMENTS, STEPS, inputs
 
 VALUES = Path(__file__).with_name("torch_values.npz")

@@ -5,10 +5,10 @@ import io
 import numpy as np
 
 import paramserver
+from paramserver.numerics.tables.batches import summed
+from paramserver.numerics.tables.keys import cut, distinct, unhashed
 from paramserver.server.rows import snapshots
 from paramserver.server.rows.store import RowStore
-from paramserver.wire.tables.batches import summed
-from paramserver.wire.tables.keys import cut, distinct, unhashed
 
 OPTIMIZERS = [
     paramserver.sgd(0.1, weight_decay=0.01),

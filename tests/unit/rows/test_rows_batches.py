@@ -5,12 +5,12 @@ import pytest
 
 import paramserver
 from paramserver.errors import InvalidArgument
+from paramserver.numerics.norms import combined
+from paramserver.numerics.sum_tree import TreeSum
+from paramserver.numerics.tables.batches import Batch, joined, merged, norms
+from paramserver.numerics.tables.keys import cut, distinct, hashed, initial_rows, unhashed
+from paramserver.numerics.tables.spec import TableSpec
 from paramserver.wire import table_frames as frames
-from paramserver.wire.norms import combined
-from paramserver.wire.tables.batches import Batch, joined, merged, norms
-from paramserver.wire.tables.keys import cut, distinct, hashed, initial_rows, unhashed
-from paramserver.wire.tables.spec import TableSpec
-from paramserver.wire.tree import TreeSum
 from paramserver.worker.tables.recent_keys import distinct_again
 from tests.unit.rows.rows_helpers import OPTIMIZERS, batch_of, drawn, spec_of
 

@@ -6,8 +6,8 @@ import threading
 import numpy as np
 import pytest
 
+from paramserver.common import scratch_file
 from paramserver.server.rows import frozen
-from paramserver.wire import scratch_file
 from paramserver.worker.checkpoint.file_arrays import Spool
 from tests.unit.rows.rows_helpers import batch_of, spec_of, whole
 

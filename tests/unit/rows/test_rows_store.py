@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.numerics.tables.keys import hashed, initial_rows, unhashed
 from paramserver.server.rows import snapshots
 from paramserver.server.rows.index import Index
 from paramserver.server.rows.store import RowStore, StepGone
-from paramserver.wire.tables.keys import hashed, initial_rows, unhashed
 from tests.unit.rows.rows_helpers import OPTIMIZERS, Parts, batch_of, drawn, pages_of, restored, rows_of, spec_of, whole
 
 BUSY = {"max_rows": 80, "admit_after": 2, "expire_after_steps": 9}

@@ -5,10 +5,10 @@ import threading
 import numpy as np
 import pytest
 
+from paramserver.numerics.tables.keys import hashed, unhashed
+from paramserver.numerics.tables.pages import Page
 from paramserver.server.rows import frozen, snapshots
 from paramserver.server.rows.store import StepGone, ViewLost
-from paramserver.wire.tables.keys import hashed, unhashed
-from paramserver.wire.tables.pages import Page
 from tests.unit.rows.rows_helpers import batch_of, contents, drawn, pages_of, restored, rows_of, spec_of, whole
 
 

@@ -12,6 +12,7 @@ import grpc
 import numpy as np
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.state import Role
 from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.observe.counters import Counters
@@ -25,7 +26,6 @@ from paramserver.server.rpc.outbox import REPLIES_MAX, Outbox
 from paramserver.server.rpc.read_budget import Held, NoRoom, WritingRoom
 from paramserver.server.security.tokens import CALLER, Caller
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from tests.unit import skipping
 

@@ -12,19 +12,19 @@ import grpc
 import grpc.aio
 import pytest
 
+from paramserver.net.channels import open_async_channel
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc import calls as calls_module
 from paramserver.server.rpc.admission import Admission
 from paramserver.server.rpc.calls import Calls
 from paramserver.server.rpc.limits import Limits
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.channels import open_async_channel
 
 PIECE = bytes(64 << 10)
 # In a process of its own: on the server's loop it would be gone only when the server has seen it.
 CLIENT = """
 import asyncio, contextlib, grpc.aio, os, signal, sys
-from paramserver.wire.channels import open_async_channel
+from paramserver.net.channels import open_async_channel
 
 async def once(address, method, goes, deadline_s):
     channel = open_async_channel(address, (("grpc.use_local_subchannel_pool", 1),))

@@ -9,10 +9,10 @@ import threading
 import pytest
 
 from paramserver.admin import certificates
+from paramserver.net.lanes import Lane, LaneBroken
+from paramserver.net.tls import certificates_of
+from paramserver.net.tls_socket import secure
 from paramserver.server.rpc.lane_threads import DEDICATED_MAX, POLLERS, Callbacks, LaneThreadPool
-from paramserver.wire.lanes import Lane, LaneBroken
-from paramserver.wire.tls import certificates_of
-from paramserver.wire.tls_socket import secure
 from tests.unit.rpc.test_rpc_lanes import connected
 from tests.unit.transport.test_transport_tls import HOST, files
 

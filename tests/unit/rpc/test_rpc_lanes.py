@@ -11,7 +11,9 @@ from collections.abc import Callable
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.mailbox import Mailbox
+from paramserver.net.lanes import Lane, decode_answer, decode_offer
 from paramserver.server.observe.load import Load
 from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.lanes import PushLane
@@ -19,9 +21,7 @@ from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import Outbox
 from paramserver.server.rpc.read_budget import Held
 from paramserver.server.shard.streams import Admitted
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
-from paramserver.wire.lanes import Lane, decode_answer, decode_offer
 
 
 class Parked:

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Configuration
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.lag import WINDOW, LoopLag
 from paramserver.server.rpc.groups import Groups, Hosted
 from paramserver.server.rpc.pull import Wanted, checked
 from paramserver.server.rpc.watch import Board, Leads
-from paramserver.wire.errors import Reason, Refusal
 
 LAYOUT = {0: Configuration((1, 2, 3)), 1: Configuration((1, 2, 3)), 4: Configuration((2, 3, 4))}
 ADDRESSES = {node: f"h:{node}" for node in range(1, 5)}

@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.mailbox import Mailbox
+from paramserver.net import lanes
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.server.rpc.pull_lanes import PullLane, PullLanes
-from paramserver.wire import lanes
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from tests.unit.rpc.test_rpc_lanes import connected
 

@@ -12,16 +12,16 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Configuration
 from paramserver.consensus.runtime.interface import ReadIndex, Refused
+from paramserver.numerics.codecs import Codec
 from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.groups import Groups, Hosted
 from paramserver.server.rpc.pull import BOUNDED_MS_MAX, Puller, Wanted, checked
 from paramserver.server.shard.encodings import EncodedBlock, Encodings
 from paramserver.server.shard.reads import BlockRead, Value
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus, decode_block, encode_block
 from tests.unit import skipping
 

@@ -11,6 +11,8 @@ import grpc.aio
 import numpy as np
 import pytest
 
+from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
+from paramserver.numerics.codecs import Codec
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
 from paramserver.server.rpc import calls as calls_module
@@ -20,8 +22,6 @@ from paramserver.server.rpc.data import PULL_BLOCK_BYTES, PULL_REQUEST_BYTES, Da
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.limits import Limits
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, encode_push
 from tests.unit import skipping
 

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from paramserver.common.errors import Refusal
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue.state import Lease
 from paramserver.server.rpc.admission import IDENTITY
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.stream_capacity import StreamCapacity
-from paramserver.wire.errors import Refusal
-from paramserver.wire.spec import Mode
 from tests.unit.shard.kit import model_spec
 
 GROUPS = tuple(range(1, 49))

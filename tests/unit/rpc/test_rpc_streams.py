@@ -10,6 +10,7 @@ import grpc
 import grpc.aio
 import pytest
 
+from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc.calls import Calls
 from paramserver.server.rpc.data import DataService
@@ -17,7 +18,6 @@ from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.outbox import REPLIES_MAX
 from paramserver.server.rpc.pull import Puller
-from paramserver.wire.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.wire.frames import (
     BlockFrame,
     BlockStatus,

@@ -7,10 +7,10 @@ import hashlib
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.state import AccessToken, Role
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import Tokens
-from paramserver.wire.errors import Reason, Refusal
 
 NOW_S, DAY_S = 1_800_000_000, 86_400
 TOKEN = AccessToken("3f2a9c01", hashlib.sha256(b"secret").digest(), Role.WORKER, ends_s=NOW_S + 3600)

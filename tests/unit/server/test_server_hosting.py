@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import Configuration, Home
 from paramserver.consensus.runtime.interface import Refused
 from paramserver.consensus.storage.errors import StorageFull
@@ -18,7 +19,6 @@ from paramserver.server.catalogue.state import Node, NodeState
 from paramserver.server.hosting import Hosting
 from paramserver.server.rpc.groups import Groups
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Refusal
 
 MEMBERS = {1: "h:1", 2: "h:2", 3: "h:3"}
 NEW = 70_000

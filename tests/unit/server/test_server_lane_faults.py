@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 import pytest
 
+from paramserver.net.lanes import Lane, LaneBroken
 from paramserver.server.fault_injection.lane_sockets import (
     CUT,
     DEAD,
@@ -18,7 +19,6 @@ from paramserver.server.fault_injection.lane_sockets import (
     TRICKLE,
     LaneFaults,
 )
-from paramserver.wire.lanes import Lane, LaneBroken
 
 BLOCK = bytes(range(256)) * 16
 Connect: TypeAlias = Callable[[], tuple[Lane, Lane]]

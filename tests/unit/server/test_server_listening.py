@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from paramserver.net.tls import Tls
 from paramserver.server import process
 from paramserver.server.config import NodeConfig
 from paramserver.server.listening import reachable
-from paramserver.wire.tls import Tls
 
 HOSTS = {"ps-1": "127.0.1.1", "ps-2": "192.0.2.2", "ps-6": "2001:db8::6", "alias": "127.0.1.1"}
 PLAIN = NodeConfig(node=1, members={1: "ps-1:7101", 2: "ps-2:7101"}, data_dir="unused", allow_remote=True)

@@ -2,8 +2,8 @@
 
 import pytest
 
+from paramserver.model.spec import Mode
 from paramserver.server.security.scope import covers
-from paramserver.wire.spec import Mode
 
 
 @pytest.mark.parametrize(

@@ -10,13 +10,13 @@ from typing import Any, cast
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import AccessToken, Role
 from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken, change
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.security import gate, tokens
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 
 KNOWN = AccessToken("3f2a9c01", hashlib.sha256(b"secret").digest(), Role.WORKER)
 GOOD = "Bearer pst_3f2a9c01_secret"

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import numpy as np
 
 import paramserver
+from paramserver.model.layout import Layout
+from paramserver.model.plan import Plan, encode_plan
 from paramserver.server.shard import commands as log
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.rank_values import AddGathered, PutState
 from paramserver.wire.frames import PushKind
-from paramserver.wire.layout import Layout
-from paramserver.wire.plan import Plan, encode_plan
 from paramserver.wire.protos import View
 from paramserver.wire.records import Record
 from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars

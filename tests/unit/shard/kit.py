@@ -8,8 +8,14 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import Entry, EntryKind
 from paramserver.consensus.runtime.interface import Applied, Committed, Outcome, ReadIndex, ReadOutcome, Refused
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import OptimizerSpec, sgd
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.commands import (
     Command,
     CreateShard,
@@ -23,13 +29,8 @@ from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.streams import PushStream
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
-from paramserver.wire.layout import FLOAT, Flat, Layout
-from paramserver.wire.optimizers import OptimizerSpec, sgd
 from paramserver.wire.protos import View
-from paramserver.wire.spec import ModelSpec, TensorSpec
 
 GROUP, MODEL, EPOCH = 1, 7, 3
 CLUSTER = bytes(16)
@@ -351,8 +352,8 @@ def started(
 
 def expected_weights(spec: ModelSpec, block: int, steps: int) -> Flat:
     """The faultless run, in plain numpy, for SGD with a mean: the order of additions is the tree's."""
-    from paramserver.wire.optimizers.interface import Update
-    from paramserver.wire.tree import tree_sum
+    from paramserver.numerics.optimizers.interface import Update
+    from paramserver.numerics.sum_tree import tree_sum
 
     weights = initial_values(spec, block)
     slots, scalars = spec.optimizer.first_state(weights.size)

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import numpy as np
 
+from paramserver.common.checksum import crc32c
+from paramserver.numerics.optimizers import sgd
+from paramserver.numerics.tables.batches import summed
+from paramserver.numerics.tables.keys import distinct, hashed
+from paramserver.numerics.tables.pages import Page
+from paramserver.numerics.tables.spec import TableSpec
 from paramserver.server.shard.commands import LoadRows, ReviseTables
-from paramserver.wire.checksum import crc32c
 from paramserver.wire.frames import PushFrame
-from paramserver.wire.optimizers import sgd
 from paramserver.wire.table_frames import cut, pack
-from paramserver.wire.tables.batches import summed
-from paramserver.wire.tables.keys import distinct, hashed
-from paramserver.wire.tables.pages import Page
-from paramserver.wire.tables.spec import TableSpec
 from tests.unit.shard.kit import EPOCH, MODEL, Log, Node, Rank, as_entry, model_spec, opening_commands
 
 COMPAT = Path(__file__).resolve().parents[2] / "compat"

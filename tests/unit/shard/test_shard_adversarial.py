@@ -8,15 +8,15 @@ import random
 import numpy as np
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, NonFinite
+from paramserver.numerics.codecs import Codec, encode
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.streams import StreamState
 from paramserver.server.shard.window import SumWindow
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, encode
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushFrame, PushKind
-from paramserver.wire.layout import Layout
-from paramserver.wire.spec import ModelSpec, NonFinite
 from tests.unit.shard.kit import Log, Node, Rank, model_spec, opening_commands
 
 BLOCK = 4096

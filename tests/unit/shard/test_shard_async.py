@@ -9,20 +9,20 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason
+from paramserver.model.spec import Mode
+from paramserver.numerics.optimizers import adam
+from paramserver.numerics.tables.batches import summed
+from paramserver.numerics.tables.keys import distinct
 from paramserver.server.shard.commands import PinShard, SetView
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Duplicate, RejectReason, Updated
 from paramserver.server.shard.spectator import Spectator
 from paramserver.server.table.open_sum import RowSum
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason
 from paramserver.wire.frames import PushFrame
-from paramserver.wire.optimizers import adam
-from paramserver.wire.spec import Mode
 from paramserver.wire.table_frames import pack
-from paramserver.wire.tables.batches import summed
-from paramserver.wire.tables.keys import distinct
 from paramserver.worker.checkpoint import files
 from tests.unit.shard import kit
 

@@ -8,6 +8,13 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.spec import ModelSpec, NonFinite, Reduction
+from paramserver.numerics import codecs
+from paramserver.numerics.codecs import Codec, Encoded
+from paramserver.numerics.optimizers import adam
+from paramserver.numerics.types import Flat
 from paramserver.server.shard import encodings
 from paramserver.server.shard.commands import HEADER_BYTES, InitialBlock, UpdateBlock, decode, encode
 from paramserver.server.shard.encodings import EncodedBlock, Encodings
@@ -15,14 +22,7 @@ from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.reads import BlockRead, Value
 from paramserver.server.shard.results import Rejected, RejectReason, Updated
-from paramserver.wire import codecs
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, Encoded
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushFrame, PushKind
-from paramserver.wire.layout import Flat
-from paramserver.wire.optimizers import adam
-from paramserver.wire.spec import ModelSpec, NonFinite, Reduction
 from tests.unit.shard.kit import (
     ELEMENTS,
     MODEL,

@@ -9,10 +9,10 @@ import pytest
 
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind
 from paramserver.consensus.runtime.machine import MachineHost
+from paramserver.numerics.optimizers import OptimizerSpec, adam, momentum, sgd
+from paramserver.numerics.types import Flat
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.wire.frames import PushKind
-from paramserver.wire.layout import Flat
-from paramserver.wire.optimizers import OptimizerSpec, adam, momentum, sgd
 from tests.unit.shard.kit import (
     GROUP,
     MODEL,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics.optimizers import momentum
 from paramserver.server.shard.digests import Verdict
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.optimizers import momentum
 from tests.unit.shard.kit import MODEL, Rank, Replies, expected_weights, flip, hello, same_bits, update_command
 from tests.unit.shard.replicas import Replicas
 

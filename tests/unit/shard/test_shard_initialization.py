@@ -7,13 +7,13 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.spec import ModelSpec
 from paramserver.server.shard.commands import OpenShard
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.window import SumWindow
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushFrame, PushKind
-from paramserver.wire.spec import ModelSpec
 from tests.unit.shard.kit import (
     ELEMENTS,
     EPOCH,

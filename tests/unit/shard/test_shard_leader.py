@@ -6,13 +6,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import ReadIndex, Refused
+from paramserver.model.spec import Reduction
 from paramserver.server.shard.commands import SetView
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushKind
-from paramserver.wire.spec import Reduction
 from tests.unit.shard.kit import (
     MODEL,
     Log,

@@ -9,6 +9,9 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics.optimizers import OptimizerSpec, adam, momentum, sgd
 from paramserver.server.shard import snapshots
 from paramserver.server.shard.commands import (
     HEADER_BYTES,
@@ -28,10 +31,7 @@ from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.reads import BlockRead, Waiter
 from paramserver.server.shard.results import Answer, Rejected, RejectReason, Stored
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockStatus, PushFrame, PushKind, decode_push, encode_push
-from paramserver.wire.optimizers import OptimizerSpec, adam, momentum, sgd
 from tests.unit.shard.kit import (
     EPOCH,
     MODEL,

@@ -10,14 +10,14 @@ import tracemalloc
 import numpy as np
 import pytest
 
+from paramserver.model.spec import NonFinite
+from paramserver.numerics.optimizers import adam, momentum
 from paramserver.server.shard.commands import CreateShard, OpenShard, SetView
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Stored, Updated, encode_result
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PushKind
-from paramserver.wire.optimizers import adam, momentum
 from paramserver.wire.protos import View
-from paramserver.wire.spec import NonFinite
 from tests.unit.shard.kit import (
     EPOCH,
     GROUP,

@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.plan import Plan, encode_plan
+from paramserver.model.spec import Mode
+from paramserver.numerics.optimizers import sgd
 from paramserver.server.known_answers import MANY_RANKS, needed
 from paramserver.server.shard.commands import SetView, decode, encode
 from paramserver.server.shard.rank_values import NO_VALUES, AddGathered, ValuesRejected
 from paramserver.server.shard.releases import Releases
 from paramserver.server.shard.results import RejectReason
 from paramserver.server.table.commands import UpdateRows, decode_rows, encode_rows
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushFrame, PushKind
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.plan import Plan, encode_plan
-from paramserver.wire.spec import Mode
 from tests.unit.shard import kit
 from tests.unit.shard.kit import MODEL, Rank, expected_weights, same_bits, started, view_of
 

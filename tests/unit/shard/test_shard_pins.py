@@ -5,6 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics.optimizers import OptimizerSpec, adam, momentum, sgd
 from paramserver.server.shard import snapshots
 from paramserver.server.shard.commands import PinShard, UnpinShard, decode, encode
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
@@ -12,9 +14,7 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.reads import BlockRead, Value
 from paramserver.server.shard.results import Answer, RejectReason
 from paramserver.server.shard.state import Kept
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushKind
-from paramserver.wire.optimizers import OptimizerSpec, adam, momentum, sgd
 from tests.unit.shard.kit import (
     ELEMENTS,
     MODEL,

@@ -12,16 +12,16 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Entry, EntryKind
 from paramserver.consensus.runtime.interface import Applied, Outcome, Unknown
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.optimizers import adam
+from paramserver.numerics.types import Flat
 from paramserver.server.shard.commands import SetView
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame
-from paramserver.wire.layout import Flat
-from paramserver.wire.optimizers import adam
 from paramserver.wire.protos import View
-from paramserver.wire.spec import ModelSpec
 from tests.unit.shard.kit import (
     MODEL,
     Log,

@@ -8,6 +8,8 @@ import math
 import numpy as np
 import pytest
 
+from paramserver.numerics.optimizers import adam, momentum, sgd
+from paramserver.numerics.types import float32
 from paramserver.server.shard import snapshots
 from paramserver.server.shard.commands import HoldShard, SetRate, decode, encode
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
@@ -16,8 +18,6 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Answer, Rejected, RejectReason, Updated
 from paramserver.server.shard.step_state import NO_STEPS, RATE_CHANGES_MAX, Hold, RateFrom, Steps
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.optimizers import adam, momentum, sgd
-from paramserver.wire.spec import float32
 from tests.unit.shard.kit import (
     MODEL,
     Rank,

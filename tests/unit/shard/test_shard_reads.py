@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.reads import BlockRead, Value, Waiter
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.errors import Reason, Refusal
 from tests.unit.shard.kit import MODEL, PLACEMENT, Log, Node, Rank, create_command, model_spec, started
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from paramserver.model.spec import Mode
 from paramserver.server.shard.commands import SetView
 from paramserver.server.shard.results import Rejected, RejectReason, Updated
 from paramserver.wire.protos import View
-from paramserver.wire.spec import Mode
 from tests.unit.shard.kit import (
     MODEL,
     Rank,

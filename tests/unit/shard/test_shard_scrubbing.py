@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from paramserver.numerics.optimizers import momentum
 from paramserver.server.shard.scrubbing import BLOCKS_A_TURN, ELAPSED_MS_MAX, Finding, Scrubber, check_block
-from paramserver.wire.optimizers import momentum
 from tests.unit.shard.kit import MODEL, HeldThread, flip, machine_with, model_spec, opening_commands, same_bits
 from tests.unit.shard.replicas import Replicas
 

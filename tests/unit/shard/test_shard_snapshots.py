@@ -13,10 +13,10 @@ from paramserver.consensus.core.interface import Configuration, SnapshotMeta
 from paramserver.consensus.runtime.machine import MachineHost
 from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
+from paramserver.numerics.optimizers import OptimizerSpec, adam, momentum, sgd
 from paramserver.server.shard.errors import SnapshotDamaged
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.wire.frames import PushKind
-from paramserver.wire.optimizers import OptimizerSpec, adam, momentum, sgd
 from tests.unit.shard.kit import (
     GROUP,
     MODEL,

@@ -6,14 +6,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from paramserver.model.layout import Layout
+from paramserver.model.plan import Plan, encode_plan
+from paramserver.numerics.norms import SKIPPED
+from paramserver.numerics.optimizers import adamw
 from paramserver.server.shard import commands
 from paramserver.server.shard.commands import ApplyStaged, HoldShard, SetRate, SetView
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Duplicate, RejectReason
-from paramserver.wire.frames import SKIPPED, BlockStatus, PushFrame, PushKind
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import adamw
-from paramserver.wire.plan import Plan, encode_plan
+from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
 from paramserver.worker.push.local_update import BlockState, LocalCopy
 from tests.unit.shard import kit
 from tests.unit.shard.kit import MODEL, Log, Node, Rank

@@ -8,7 +8,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.storage.errors import StorageFull
+from paramserver.numerics.codecs import Codec
 from paramserver.server.rows import frozen
 from paramserver.server.rpc.tables import Lookup
 from paramserver.server.shard import streams
@@ -19,9 +22,6 @@ from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Duplicate, RejectReason, Stored, Updated
 from paramserver.server.table.commands import encode_rows
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import PushKind
 from tests.unit.shard.kit import EPOCH, GROUP, MODEL, Log, Node, Rank, as_entry, flip, update_command, view_of
 from tests.unit.shard.table_state import (

@@ -20,7 +20,7 @@ from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.wal import Wal
 from paramserver.consensus.transport.grpc.arguments import server_options
 from paramserver.consensus.transport.nodes import NodeTransport
-from paramserver.wire.channels import open_async_channel
+from paramserver.net.channels import open_async_channel
 from tests.unit.runtime.cluster import Journal, Listener
 from tests.unit.transport.network import CLUSTER, FAST, addresses, until
 

@@ -14,7 +14,7 @@ from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.security import Security
 from paramserver.lab.patience import Patience
 from paramserver.lab.ports import ReservedPorts
-from paramserver.wire.channels import open_async_channel
+from paramserver.net.channels import open_async_channel
 
 CLUSTER = b"cluster-for-test"
 FAST = TransportOptions(reconnect_ms_min=20, reconnect_ms_max=50, introduce_ms=10_000)

@@ -23,7 +23,7 @@ from paramserver.consensus.transport.sockets.listener import Connection, FrameLi
 from paramserver.consensus.transport.sockets.threads import FrameReader
 from paramserver.consensus.transport.sockets.wire import Hello
 from paramserver.consensus.v1 import consensus_pb2 as pb
-from paramserver.wire.channels import open_async_channel
+from paramserver.net.channels import open_async_channel
 from tests.unit.transport.network import CLUSTER, End, Folder, addresses, ends, until
 
 

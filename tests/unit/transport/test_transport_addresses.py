@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from paramserver.consensus.transport.addresses import places, split, written
+from paramserver.net import lanes
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc.lanes import LaneListener
-from paramserver.wire import lanes
 
 ELSEWHERE = "192.0.2.1"
 """Of nobody (RFC 5737)."""

@@ -17,10 +17,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 
 from paramserver.admin import certificates
+from paramserver.net import tls
+from paramserver.net.tls import BadCertificates, Certificates, Tls
 from paramserver.server.security import expiry
 from paramserver.server.security.credentials import credentials
-from paramserver.wire import tls
-from paramserver.wire.tls import BadCertificates, Certificates, Tls
 from tests.unit.transport.test_transport_new_ca import HOST, greeted
 
 KEYS: dict[str, Any] = {

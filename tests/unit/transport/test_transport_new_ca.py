@@ -13,9 +13,9 @@ from cryptography import x509
 
 from paramserver.admin import certificates
 from paramserver.cli import main
+from paramserver.net.channels import open_channel
+from paramserver.net.tls import BadCertificates, Certificates, Tls, certificates_of
 from paramserver.server.security import expiry
-from paramserver.wire.channels import open_channel
-from paramserver.wire.tls import BadCertificates, Certificates, Tls, certificates_of
 
 HOST = "127.0.0.1"
 

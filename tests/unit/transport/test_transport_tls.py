@@ -19,11 +19,11 @@ from cryptography import x509
 from paramserver.admin import certificates
 from paramserver.consensus.transport.interface import Channel
 from paramserver.errors import InvalidArgument
+from paramserver.net.tls import ACCESS_TOKEN, BadCertificates, Certificates, Tls, certificates_of
+from paramserver.net.tls_socket import RECORD_BYTES, TlsSocket, secure, secure_blocking
 from paramserver.server.security import expiry
 from paramserver.server.security.handshakes import explained
 from paramserver.server.security.sockets import SocketSecurity
-from paramserver.wire.tls import ACCESS_TOKEN, BadCertificates, Certificates, Tls, certificates_of
-from paramserver.wire.tls_socket import RECORD_BYTES, TlsSocket, secure, secure_blocking
 from paramserver.worker.environment import certificates_to_show
 from tests.unit.transport.network import ends, until
 from tests.unit.transport.test_transport_sockets import append, beat
@@ -210,7 +210,7 @@ def test_what_grpc_logs_of_a_handshake_is_said_in_our_words(words: str, said: st
 
 
 def test_files_that_do_not_fit_are_not_taken_up(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.wire.tls.LOOK_S", 0.0)
+    monkeypatch.setattr("paramserver.net.tls.LOOK_S", 0.0)
     certificates.create(tmp_path, [HOST], days=1)
     held = Certificates(files(tmp_path))
     first = held.current()
@@ -305,13 +305,13 @@ def test_new_files_that_could_not_be_opened_are_tried_again(tmp_path: Path, monk
     def none_left(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr("paramserver.wire.tls.LOOK_S", 0.0)
+    monkeypatch.setattr("paramserver.net.tls.LOOK_S", 0.0)
     certificates.create(tmp_path, [HOST], days=1)
     shown = Certificates(files(tmp_path))
     before = shown.current()
     certificates.create(tmp_path, [HOST], days=2)
     with monkeypatch.context() as patch:
-        patch.setattr("paramserver.wire.tls.open", none_left, raising=False)
+        patch.setattr("paramserver.net.tls.open", none_left, raising=False)
         assert shown.current() is before
     assert shown.current().cert == (tmp_path / f"{HOST}.crt").read_bytes() != before.cert
 
@@ -324,7 +324,7 @@ def test_files_may_lie_in_the_home_folder(folder: Path, monkeypatch: pytest.Monk
 def test_a_certificate_that_ends_soon_is_an_alarm_until_it_is_made_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("paramserver.wire.tls.LOOK_S", 0.0)
+    monkeypatch.setattr("paramserver.net.tls.LOOK_S", 0.0)
     made = datetime.now(UTC)
     certificates.create(tmp_path, [HOST], days=100, now=made)
     held = Certificates(files(tmp_path))

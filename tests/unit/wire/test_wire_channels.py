@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
-from paramserver.wire.channels import open_channel, target
+from paramserver.net.channels import open_channel, target
 
 PROXY = "http://127.0.0.1:9"
 PROXIES = dict.fromkeys(
@@ -17,7 +17,7 @@ PROXIES = dict.fromkeys(
 )
 CALL = """
 import asyncio, sys
-from paramserver.wire.channels import open_async_channel, open_channel
+from paramserver.net.channels import open_async_channel, open_channel
 
 async def main():
     async with open_async_channel(sys.argv[1]) as channel:

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
-from paramserver.wire import channels
+from paramserver.net import channels
 
 FOUND_WITHIN_S = 15
 """It takes half a second; with gRPC's own options half a minute."""

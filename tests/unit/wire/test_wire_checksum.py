@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from paramserver.wire.checksum import crc32c, joined_crc32c
+from paramserver.common.checksum import crc32c, joined_crc32c
 
 
 def test_the_crcs_of_two_parts_make_that_of_both() -> None:

@@ -13,12 +13,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.wire import codecs
-from paramserver.wire.codecs import LARGEST, PIECE_ELEMENTS, Codec, Encoded, check_bound, check_size, decode, encode
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.optimizers.interface import CHUNK_ELEMENTS
-from paramserver.wire.spec import BLOCK_BYTES_MAX, codec_named
-from paramserver.wire.tree import TreeSum, tree_sum
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.spec import codec_named
+from paramserver.numerics import codecs
+from paramserver.numerics.codecs import LARGEST, PIECE_ELEMENTS, Codec, Encoded, check_bound, check_size, decode, encode
+from paramserver.numerics.optimizers.interface import CHUNK_ELEMENTS
+from paramserver.numerics.sum_tree import TreeSum, tree_sum
+from paramserver.numerics.types import BLOCK_BYTES_MAX
 from tests.unit.seeded import SEEDED
 
 LOSSY = (Codec.BF16, Codec.FP16)

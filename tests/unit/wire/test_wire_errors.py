@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from paramserver.wire import allocator, checksum, codecs
-from paramserver.wire.errors import (
+from paramserver.common import allocator, checksum
+from paramserver.common.errors import (
     CODES,
     RETRYABLE,
     TEXT_CHARACTERS_MAX,
@@ -16,6 +16,7 @@ from paramserver.wire.errors import (
     refuse_problems,
     shown,
 )
+from paramserver.numerics import codecs
 
 
 def test_every_reason_has_a_code() -> None:

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.wire.file_names import sibling
-from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.common.file_names import sibling
+from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.session import SessionFile

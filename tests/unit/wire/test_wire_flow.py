@@ -9,10 +9,10 @@ from contextlib import closing, contextmanager
 import pytest
 
 from paramserver.lab.hosts import Hosts, unavailable
+from paramserver.net import flow
+from paramserver.net.flow import LANE_BYTES, REPLICATION_BYTES, Window
+from paramserver.net.lanes import Lane
 from paramserver.server.security.sockets import SocketSecurity
-from paramserver.wire import flow
-from paramserver.wire.flow import LANE_BYTES, REPLICATION_BYTES, Window
-from paramserver.wire.lanes import Lane
 
 privileged = pytest.mark.skipif(unavailable() is not None, reason=str(unavailable()))
 MBIT = 125_000

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.wire import codecs
-from paramserver.wire.checksum import digest
-from paramserver.wire.codecs import Codec
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.gradient_codecs import (
+from paramserver.common.checksum import digest
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics import codecs
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.gradient_codecs import (
     GROUP,
     ONE_OF,
     check_bound,
@@ -20,7 +20,7 @@ from paramserver.wire.gradient_codecs import (
     payload_bytes,
     received,
 )
-from paramserver.wire.spec import BLOCK_BYTES_MAX, GradientCodec
+from paramserver.numerics.types import BLOCK_BYTES_MAX, GradientCodec
 from tests.unit.seeded import SEEDED
 
 BOTH = tuple(GradientCodec)

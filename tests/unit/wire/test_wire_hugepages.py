@@ -7,11 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from paramserver.wire import hugepages
+from paramserver.common import hugepages
 
 USED_MB = 200
 PROGRAM = f"""
-from paramserver.wire.allocator import give_back_free_memory, keep_memory
+from paramserver.common.allocator import give_back_free_memory, keep_memory
 import re
 
 def look():

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import sgd
 from tests.unit.seeded import SEEDED
 
 

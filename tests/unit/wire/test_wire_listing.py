@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.errors import Problem, Refusal, refuse_problems
-from paramserver.wire.listing import LISTED_MAX, listed
-from paramserver.wire.optimizers import sgd
+from paramserver.common.errors import Problem, Refusal, refuse_problems
+from paramserver.common.listing import LISTED_MAX, listed
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.spec import Spec
 from tests.unit.worker.fake import FakeCluster

@@ -6,9 +6,9 @@ from itertools import permutations
 
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.net.one_cluster import one_cluster
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.one_cluster import one_cluster
 
 A, B = b"a" * 16, b"b" * 16
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from paramserver.wire import polling
+from paramserver.common import polling
 
 
 def test_a_busy_loop_polls_once_per_batch_and_still_reads_its_sockets(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,18 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec, adam, momentum, sgd
+from paramserver.model.spec import (
+    BLOCK_BYTES_DEFAULT,
+    PARAMETERS_MAX,
+    ModelSpec,
+    NonFinite,
+    Reduction,
+    TensorSpec,
+    optimizer_fields,
+    usual_block_bytes,
+)
+from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec, adam, momentum, sgd
+from paramserver.numerics.types import BLOCK_BYTES_MAX, Codec
 from paramserver.wire.protos import (
     View,
     spec_from_proto,
@@ -14,18 +25,6 @@ from paramserver.wire.protos import (
     valid_spec_from_proto,
     view_from_proto,
     view_to_proto,
-)
-from paramserver.wire.spec import (
-    BLOCK_BYTES_DEFAULT,
-    BLOCK_BYTES_MAX,
-    PARAMETERS_MAX,
-    Codec,
-    ModelSpec,
-    NonFinite,
-    Reduction,
-    TensorSpec,
-    optimizer_fields,
-    usual_block_bytes,
 )
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.wire.textfiles import TextFileError, decoded, read_text
+from paramserver.common.textfiles import TextFileError, decoded, read_text
 
 TEXT = '{"name": "Zürich 模型",\n "n": 1}\n'
 

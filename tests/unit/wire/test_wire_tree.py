@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paramserver.wire.tree import TreeSum, tree, tree_sum
+from paramserver.numerics.sum_tree import TreeSum, tree, tree_sum
 from tests.unit.seeded import SEEDED
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.wire import trimming
+from paramserver.common import trimming
 
 FREED_MB = 200
 MESSAGES = 30_000
 PROGRAM = f"""
-from paramserver.wire.allocator import keep_memory
+from paramserver.common.allocator import keep_memory
 print(keep_memory())
 from paramserver.v1 import paramserver_pb2 as pb
 blocks = [b"x" * (1 << 20) for _ in range({FREED_MB})]
@@ -41,7 +41,7 @@ def test_messages_that_are_freed_take_no_memory_along() -> None:
 
 
 def test_doing_it_again_changes_nothing() -> None:
-    program = "from paramserver.wire.trimming import keep_protobuf_from_trimming as keep; print(keep(), keep())"
+    program = "from paramserver.common.trimming import keep_protobuf_from_trimming as keep; print(keep(), keep())"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "True"]
 

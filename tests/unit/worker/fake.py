@@ -16,16 +16,16 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode
+from paramserver.net.identity import Metadata
+from paramserver.numerics.codecs import Codec, encode, floats
+from paramserver.numerics.gradient_codecs import received
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.checksum import crc32c
-from paramserver.wire.codecs import Codec, encode, floats
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
-from paramserver.wire.gradient_codecs import received
-from paramserver.wire.identity import Metadata
-from paramserver.wire.layout import Layout
 from paramserver.wire.protos import spec_from_proto, spec_to_proto
-from paramserver.wire.spec import Mode
 from paramserver.worker.transport.network import Method, PushMethod, StreamEnded
 
 CLUSTER = bytes(range(16))

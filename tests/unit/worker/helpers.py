@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.lab.patience import Patience
-from paramserver.wire.optimizers import sgd
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker.client import Client, connect
 from paramserver.worker.model import Model
 from tests.unit.worker.fake import FakeCluster, FakeNetwork

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from paramserver.errors import InvalidArgument, NonFinite, ProtocolError
-from paramserver.wire.spec import NonFinite as Policy
+from paramserver.model.spec import NonFinite as Policy
 from paramserver.worker.publish import contents
 from paramserver.worker.publish.contents import Contents, packed
 from paramserver.worker.publish.deltas import Delta, delta_of

@@ -11,7 +11,7 @@ import pytest
 from safetensors import safe_open
 
 from paramserver.errors import InvalidArgument
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
 from paramserver.worker.publish import files
 from paramserver.worker.publish.checkpoints import read
 from paramserver.worker.publish.contents import Contents, packed

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paramserver.errors import ProtocolError
-from paramserver.wire.spec import NonFinite
+from paramserver.model.spec import NonFinite
 from paramserver.worker.publish.contents import Contents, Packed, packed
 from paramserver.worker.publish.deltas import Delta
 from paramserver.worker.publish.held import Held

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from paramserver import aio
-from paramserver.wire.layout import Flat
-from paramserver.wire.spec import BLOCK_BYTES_MAX, Mode, NonFinite
-from paramserver.wire.versions import PARTS
+from paramserver.model.spec import Mode, NonFinite
+from paramserver.model.versions import PARTS
+from paramserver.numerics.types import BLOCK_BYTES_MAX, Flat
 from paramserver.worker.calls import Calls
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.errors import DeadlineExceeded, NotFound, ProtocolError, Unavailable

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from paramserver import errors
-from paramserver.wire.spec import NonFinite
-from paramserver.wire.versions import may_be_published, part_name
+from paramserver.model.spec import NonFinite
+from paramserver.model.versions import may_be_published, part_name
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.publish.contents import Packed, packed
 from paramserver.worker.publish.parts import PartPublishing, listing

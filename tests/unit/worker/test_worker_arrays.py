@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.wire.codecs import Codec, Encoded, encode, floats
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics.codecs import Codec, Encoded, encode, floats
 from paramserver.worker import errors
 from paramserver.worker.device import dlpack
 from paramserver.worker.model import Model

@@ -13,9 +13,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import OPTIMIZERS, OptimizerSpec, adam
-from paramserver.wire.spec import Codec, ModelSpec, NonFinite, Reduction, TensorSpec
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, NonFinite, Reduction, TensorSpec
+from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec, adam
+from paramserver.numerics.types import Codec
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint, packed, unpacked
 from paramserver.worker.checkpoint.files import check_path, read, write

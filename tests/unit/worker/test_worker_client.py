@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
 from paramserver.worker import client as client_module
 from paramserver.worker import errors
 from paramserver.worker.client import connect, parse_servers

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import paramserver
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
 from paramserver.worker import errors
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, client_of, gradients, model_of

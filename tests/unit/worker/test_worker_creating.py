@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.optimizers import sgd
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.client import Client
 from paramserver.worker.model import Model

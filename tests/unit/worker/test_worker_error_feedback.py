@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.wire.codecs import floats
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.codecs import floats
+from paramserver.numerics.gradient_codecs import encode, payload_bytes, received
+from paramserver.numerics.optimizers import sgd
+from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushKind
-from paramserver.wire.gradient_codecs import encode, payload_bytes, received
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.spec import GradientCodec, ModelSpec, TensorSpec
 from paramserver.worker import errors
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.group_step import GroupStep

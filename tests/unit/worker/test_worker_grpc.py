@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.wire.frames import decode_push, encode_block
 from paramserver.worker import errors
 from paramserver.worker.transport.network import Method, PushMethod

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from paramserver.wire import lanes
+from paramserver.net import lanes
 from paramserver.wire.frames import BlockFrame, BlockStatus, encode_block
 from paramserver.worker.transport import lanes as choice
 from tests.unit.skipping import Clock

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from paramserver.common.errors import Refusal
+from paramserver.net.identity import ClusterIdentity, check, named_in
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Refusal
 from paramserver.wire.frames import BlockFrame
-from paramserver.wire.identity import ClusterIdentity, check, named_in
 from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
 from paramserver.worker.cluster import network

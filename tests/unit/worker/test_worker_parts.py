@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import sgd
-from paramserver.wire.spec import ModelSpec, TensorSpec
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.pull.parts import Parts
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster

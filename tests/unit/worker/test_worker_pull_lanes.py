@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from paramserver.wire import lanes
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
+from paramserver.net import lanes
 from paramserver.wire.frames import BlockFrame, BlockStatus, block_header
 from paramserver.worker.transport.lanes import AHEAD, ShutLanes
 from paramserver.worker.transport.pull_lanes import PullLane, PullLanes

@@ -12,10 +12,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics.optimizers import sgd
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus
-from paramserver.wire.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
 from paramserver.worker.model import Model

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.errors import Refusal
-from paramserver.wire.optimizers import sgd
+from paramserver.common.errors import Refusal
+from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
 from paramserver.worker.transport.network import Method

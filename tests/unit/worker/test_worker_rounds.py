@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.model.spec import Mode, ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import PushKind
-from paramserver.wire.optimizers import sgd
 from paramserver.wire.protos import View
-from paramserver.wire.spec import Mode, ModelSpec, TensorSpec
 from paramserver.worker.cluster.catalogue import (
     Description,
     RankGrant,

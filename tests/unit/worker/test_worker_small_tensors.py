@@ -7,12 +7,12 @@ import gc
 import numpy as np
 import pytest
 
+from paramserver.model.layout import Layout
+from paramserver.model.spec import TENSORS_MAX, ModelSpec, TensorSpec
+from paramserver.numerics.optimizers import sgd
 from paramserver.server.catalogue.commands import COMMAND_BYTES_MAX, CreateModel, Envelope, decode, encode
 from paramserver.wire import protos
-from paramserver.wire.layout import Layout
-from paramserver.wire.optimizers import sgd
 from paramserver.wire.protos import SPEC_BYTES_MAX, shared_spec_proto, spec_from_proto, spec_to_proto
-from paramserver.wire.spec import TENSORS_MAX, ModelSpec, TensorSpec
 from paramserver.worker.cluster import catalogue
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of

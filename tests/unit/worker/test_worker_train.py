@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.wire.optimizers import OPTIMIZERS, Adam, Momentum, Sgd
+from paramserver.numerics.optimizers import OPTIMIZERS, Adam, Momentum, Sgd
 from paramserver.worker import errors
 from paramserver.worker.client import connect
 from paramserver.worker.data.augment import Augmentation

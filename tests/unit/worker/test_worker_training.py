@@ -7,7 +7,7 @@ import threading
 import numpy as np
 import pytest
 
-from paramserver.wire.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal
 from paramserver.worker import errors
 from paramserver.worker.transport.network import Method
 from tests.unit.skipping import Clock

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import BlockFrame, BlockStatus
-from paramserver.wire.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.client import Client, connect
 from paramserver.worker.model import Model

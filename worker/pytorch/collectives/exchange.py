@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.wire.optimizers import sgd
+from paramserver.numerics.optimizers import sgd
 from paramserver.wire.records import GATHER_BYTES_MAX, STATE_BYTES_MAX
 from paramserver.worker import plain_data
 from paramserver.worker.client import Client, connect

@@ -16,16 +16,16 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue.backups.pins import PINS_MAX
 from paramserver.server.catalogue.commands import PinModel, TakeCut
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.state import AccessToken, Model, ModelId, PinStage, SessionId
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.spec import Mode
 
 T = TypeVar("T")
 

@@ -11,12 +11,12 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
+from paramserver.common.errors import Reason
+from paramserver.model.spec import Mode
 from paramserver.server.catalogue.commands import RestoreHistory
 from paramserver.server.catalogue.rounds.rosters import ROUNDS_KEPT
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import Model
-from paramserver.wire.errors import Reason
-from paramserver.wire.spec import Mode
 
 
 def restore(model: Model, command: RestoreHistory) -> tuple[Model, Answer]:

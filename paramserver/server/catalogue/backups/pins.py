@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from paramserver.common.errors import Reason
+from paramserver.model.spec import STEP_MAX
 from paramserver.server.catalogue.commands import PinAdvanced, PinModel, ReleasePin, TakeCut
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import Model, ModelId, Pin, PinStage, SessionId
-from paramserver.wire.errors import Reason
-from paramserver.wire.frames import STEP_MAX
 
 PINS_MAX = 4
 """Models pinned in a cluster at a time, one by one. A cut pins all of them."""

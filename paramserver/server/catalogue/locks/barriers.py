@@ -11,11 +11,11 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import field
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.locks.interface import LockLeader
 from paramserver.server.catalogue.locks.records import Locks, PassBarrier
 from paramserver.server.catalogue.locks.waiting import WAIT_MS_MAX, Waiting
-from paramserver.wire.errors import Reason, Refusal
 
 WAITING_MAX = 2048
 """Parties at all barriers together."""

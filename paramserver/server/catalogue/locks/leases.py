@@ -11,10 +11,10 @@ import hmac
 import logging
 from collections.abc import Callable
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.locks.interface import LockLeader
 from paramserver.server.catalogue.locks.records import Claim, EndClaim, Locks
 from paramserver.server.catalogue.locks.waiting import Waiting
-from paramserver.wire.errors import Reason, Refusal
 
 log = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import field, replace
 from typing import TypeAlias
 
+from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.sessions import Answer, Session, refusal
-from paramserver.wire.errors import Reason
 
 CLAIMS_MAX = 2048
 """Holders and waiters of all locks together."""

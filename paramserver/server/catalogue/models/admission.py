@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable
 
+from paramserver.common.errors import Refusal
+from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.footprint import Footprints, check_memory, footprint
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.planning import hosted
 from paramserver.server.catalogue.state import Shard
-from paramserver.wire.errors import Refusal
-from paramserver.wire.spec import ModelSpec
 
 UNCHECKED_BYTES = 64 * 10**6
 """Every server can hold this much, so the nodes are not asked."""

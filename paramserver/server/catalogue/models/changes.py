@@ -9,6 +9,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from paramserver.common.errors import Reason, Refusal, refuse_problems
+from paramserver.model.spec import STEP_MAX, Mode, rate_problems
+from paramserver.numerics.types import float32
 from paramserver.server.catalogue.backups.cuts import Cut
 from paramserver.server.catalogue.commands import ChangeRate, PinModel, ReleasePin
 from paramserver.server.catalogue.interface import ClientRequests
@@ -18,9 +21,6 @@ from paramserver.server.catalogue.sessions import Caller
 from paramserver.server.catalogue.state import Model, ModelId, Pin, PinStage, RateChange, RateStage
 from paramserver.server.shard.commands import HoldShard
 from paramserver.server.shard.results import RejectReason
-from paramserver.wire.errors import Reason, Refusal, refuse_problems
-from paramserver.wire.frames import STEP_MAX
-from paramserver.wire.spec import Mode, float32, rate_problems
 
 
 class ChangesHost(ClientRequests, Protocol):

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.numerics.types import FLOAT
 from paramserver.server.catalogue.state import Model, ModelId, Shard
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.layout import FLOAT, Layout
-from paramserver.wire.spec import Mode, ModelSpec
 
 PROCESS_BYTES = 150 * 10**6
 """The memory of a server without models."""

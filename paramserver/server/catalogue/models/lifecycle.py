@@ -11,7 +11,12 @@ import asyncio
 from dataclasses import replace
 from typing import Protocol
 
+from paramserver.common.errors import Reason, Refusal, refuse_problems
+from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.model.table_limits import grown, limits_of, with_limits_of
+from paramserver.model.versions import whole_name
 from paramserver.server.catalogue.commands import (
     ClaimInitialization,
     Command,
@@ -36,11 +41,6 @@ from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
 from paramserver.server.catalogue.state import Model, ModelId, SessionId
 from paramserver.server.known_answers import DISCARD, PARTS, REVISED_TABLES, SHIFTED_TABLES, STRIPES, needed
 from paramserver.server.shard.commands import Loaded, OpenShard, ReviseTables
-from paramserver.wire.errors import Reason, Refusal, refuse_problems
-from paramserver.wire.listing import listed
-from paramserver.wire.spec import Mode, ModelSpec
-from paramserver.wire.tables.limits import grown, limits_of, with_limits_of
-from paramserver.wire.versions import whole_name
 
 LOADING_RETRY_MS = 200
 """When to ask again for a model whose name is being loaded."""

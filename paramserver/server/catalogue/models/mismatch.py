@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import fields
 from enum import IntEnum
 
-from paramserver.wire.errors import Reason, Refusal
-from paramserver.wire.spec import ModelSpec, TensorSpec
-from paramserver.wire.tables.spec import TableSpec
+from paramserver.common.errors import Reason, Refusal
+from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.tables.spec import TableSpec
 
 
 def mismatch(existing: ModelSpec, asked: ModelSpec, hint: str = "") -> Refusal:

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.errors import Reason
+from paramserver.model.spec import STEP_MAX, rate_problems
 from paramserver.server.catalogue.commands import ChangeRate, RateAdvanced
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import Model, RateChange, RateStage
-from paramserver.wire.errors import Reason
-from paramserver.wire.frames import STEP_MAX
-from paramserver.wire.spec import rate_problems
 
 RATES_KEPT = 1024
 """Changes remembered for each model: for the clients that asked for them, for checkpoints and for people. More than may

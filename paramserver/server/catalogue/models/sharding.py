@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping
 from enum import IntEnum
 
 from paramserver.consensus.core.interface import GroupId
+from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue.state import Model, ModelId, Shard
-from paramserver.wire.layout import Layout
-from paramserver.wire.spec import ModelSpec
 
 
 class Rule(IntEnum):

@@ -13,7 +13,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from paramserver.common.errors import Reason
+from paramserver.common.names import composed
 from paramserver.consensus.core.interface import GroupId
+from paramserver.model.spec import STEP_MAX, rate_problems
+from paramserver.model.versions import SEPARATOR
 from paramserver.server.catalogue.commands import CreateModel, DeleteModel, LoadModel
 from paramserver.server.catalogue.models import sharding
 from paramserver.server.catalogue.models.rates import RATES_KEPT
@@ -32,11 +36,7 @@ from paramserver.server.catalogue.state import (
     SessionId,
 )
 from paramserver.server.shard.commands import Loaded
-from paramserver.wire.errors import Reason
-from paramserver.wire.frames import STEP_MAX
 from paramserver.wire.protos import View
-from paramserver.wire.spec import composed, rate_problems
-from paramserver.wire.versions import SEPARATOR
 
 
 def named(models: Iterable[Model], name: str) -> Model | None:

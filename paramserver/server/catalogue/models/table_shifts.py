@@ -11,8 +11,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from paramserver.wire.spec import ModelSpec
-from paramserver.wire.tables.spec import BUCKET_ROWS_MIN
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.tables.spec import BUCKET_ROWS_MIN
 
 GAIN_MIN = 1.1
 """Older clients cannot open a model with shifts, so they are used only if the busiest group gains this factor."""

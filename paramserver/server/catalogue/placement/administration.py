@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TypeAlias
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Home, NodeId
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -27,7 +28,6 @@ from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftov
 from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import Answer
 from paramserver.server.catalogue.state import Node
-from paramserver.wire.errors import Reason, Refusal, invalid
 
 log = logging.getLogger(__name__)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import NodeId
 from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 from paramserver.server.catalogue.placement import planning
@@ -12,7 +13,6 @@ from paramserver.server.catalogue.placement.observations import ObservedGroup, S
 from paramserver.server.catalogue.placement.planning import Plan, nodes_of, standing
 from paramserver.server.catalogue.placement.records import Placement, Reshape
 from paramserver.server.catalogue.state import NodeState
-from paramserver.wire.errors import Reason, Refusal
 
 
 def drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:

@@ -11,11 +11,11 @@ from collections.abc import Container, Mapping
 from dataclasses import replace
 from typing import TypeAlias
 
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import NodeId
 from paramserver.server.catalogue.placement.observations import NodeClient
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.state import Node, NodeState
-from paramserver.wire.errors import Refusal
 
 Told: TypeAlias = "Mapping[NodeId, tuple[bytes, str]]"
 """Node -> its data folder, and the address that it gives for itself."""

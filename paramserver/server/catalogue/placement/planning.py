@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
@@ -19,7 +20,6 @@ from paramserver.server.catalogue.placement.balance import UNLIMITED, Host, Layo
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import Node, NodeState
-from paramserver.wire.errors import Reason, Refusal
 
 LINES_SHOWN = 2
 """Groups whose arithmetic a refusal shows; those that would lose their quorum come first."""

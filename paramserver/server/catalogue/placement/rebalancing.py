@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
@@ -20,7 +21,6 @@ from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.planning import Plan, Progress, Transfer, listed, nodes_of
 from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeState
-from paramserver.wire.errors import Reason, Refusal
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,11 @@ from dataclasses import field, replace
 from enum import IntEnum
 from typing import TypeAlias
 
+from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import AccessToken, Node, NodeState
-from paramserver.wire.errors import Reason
 
 FIRST_REPLICA: ReplicaId = 1 << 16
 """Replicas of the bootstrap carry their node's number; ids given out later begin above all of these."""

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, Home, NodeId, ReplicaId
 from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
 from paramserver.server.catalogue.placement.records import (
@@ -30,7 +31,6 @@ from paramserver.server.catalogue.placement.records import (
     Stage,
 )
 from paramserver.server.catalogue.state import NodeState
-from paramserver.wire.errors import Reason, Refusal
 
 log = logging.getLogger(__name__)
 

@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 
+from paramserver.common.errors import Reason
+from paramserver.model.spec import Mode
+from paramserver.model.versions import SEPARATOR, part_name, rests_on, whole_name
 from paramserver.server.catalogue.commands import PublishVersion, RollBack
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import Model, ModelId, PublishedVersion, SessionId
-from paramserver.wire.errors import Reason
-from paramserver.wire.spec import Mode
-from paramserver.wire.versions import SEPARATOR, part_name, rests_on, whole_name
 
 
 def publish(

@@ -13,7 +13,9 @@ import logging
 from dataclasses import replace
 from typing import Protocol
 
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model.spec import WEIGHT_MAX, Mode
 from paramserver.server.catalogue.commands import SetRoster
 from paramserver.server.catalogue.interface import LeaderView
 from paramserver.server.catalogue.rounds.readiness import Readiness, Standing
@@ -23,8 +25,6 @@ from paramserver.server.catalogue.state import Member, Model, ModelId, Round
 from paramserver.server.known_answers import GROUPS
 from paramserver.server.shard.commands import HoldShard, SetView
 from paramserver.wire.block_runs import blocks_in, runs_of
-from paramserver.wire.errors import Reason, Refusal, invalid
-from paramserver.wire.spec import WEIGHT_MAX, Mode
 
 log = logging.getLogger(__name__)
 

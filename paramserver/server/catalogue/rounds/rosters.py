@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.errors import Reason
+from paramserver.model.spec import WEIGHT_MAX, Mode
 from paramserver.server.catalogue.commands import SetRoster
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import Model, Round
-from paramserver.wire.errors import Reason
 from paramserver.wire.protos import View
-from paramserver.wire.spec import WEIGHT_MAX, Mode
 
 ROUNDS_KEPT = 1000
 """Of a model, the latest: for who lists them, or runs them again."""

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.sessions import Answer, refusal
 from paramserver.server.catalogue.state import AccessToken
-from paramserver.wire.errors import Reason
 
 TOKENS_MAX = 1024
 ID_CHARACTERS_MAX = 32

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.wire.codecs import Codec, Encoded, encode, floats
+from paramserver.numerics.codecs import Codec, Encoded, encode, floats
 
 KINDS = {0: np.float32, 1: np.float16, 2: np.float64, 3: np.uint16}
 NAN = np.uint32(0x7FFFFFFF)

@@ -1,0 +1,1 @@
+"""Errors, checksums and operating system utilities that every other package may import."""

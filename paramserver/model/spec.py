@@ -1,0 +1,347 @@
+"""What a model is: its tensors, its optimizer (`paramserver/numerics/optimizers/`), its ranks, its policies.
+
+Owns the frozen values and their limits. Invariants: a spec for which `validate()` is empty can be laid out, created
+and applied without any further check of its fields; numbers that travel as float32 are rounded to float32 at once, so a
+spec equals itself after a round trip. Must not know: servers, arrays, files; protobuf stays in `protos.py`.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from typing import TYPE_CHECKING
+
+from paramserver.common.errors import Problem, shown
+from paramserver.common.listing import either
+from paramserver.common.names import NAME_CHARACTERS_MAX, name_problems
+from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, Codec, GradientCodec, float32
+
+if TYPE_CHECKING:
+    from paramserver.numerics.optimizers.interface import OptimizerSpec
+    from paramserver.numerics.tables.spec import TableSpec
+
+DIMENSIONS_MAX = 32
+TENSORS_MAX = 65_536
+"""A model."""
+PARAMETERS_MAX = 2**36
+"""A model; 256 GiB of fp32."""
+BLOCKS_MAX = 262_144
+"""A model; 256 GiB in blocks of 1 MiB."""
+RANKS_DEFAULT = 64
+"""Of a model whose workers may join and leave. It is also the most that servers of earlier releases support."""
+PARAM_GROUPS_MAX = 1024
+"""Per model. Every frame of a push carries the hyperparameters of all groups."""
+BLOCK_TENSORS_MAX = 1024
+"""Tensors per block of a model with parameter groups, which counts the updates of each tensor."""
+TABLES_MAX = 256
+"""Per model."""
+WEIGHT_MAX = 1 << 24
+"""Of a contribution to a round: a whole number that a float32 has."""
+STEP_MAX = 2**62
+"""Steps, versions, views and epochs stay below: no sum of two of them overflows anywhere."""
+STALENESS_MAX = 1_000_000
+GRACE_MS_MAX = 24 * 3_600_000
+BLOCK_BYTES_DEFAULT = 1 << 20
+BLOCK_BYTES_MIN = 4096
+BLOCK_BYTES_MULTIPLE = 4096
+BLOCKS_TO_SPREAD = 32
+"""Each block has a fixed cost in CPU time, so blocks are as large as they can be while a model has this many. Fewer
+would leave the links idle while the first blocks are sent, summed and replicated."""
+SPREAD_BLOCK_BYTES_MIN = 256 << 10
+SMALL_MODEL_BYTES = 8 << 20
+"""The step of a smaller model is limited by the fixed costs of its blocks, which are highest with parameter groups."""
+
+
+def usual_block_bytes(parameters: int, *, grouped: bool = False) -> int:
+    """The default block size. A model with parameter groups gets twice as many blocks, because its gradients usually
+    arrive one layer at a time, and each layer should keep several servers busy."""
+    if 4 * parameters < SMALL_MODEL_BYTES:
+        return BLOCK_BYTES_MAX if grouped else BLOCK_BYTES_DEFAULT
+    share = 4 * parameters // (BLOCKS_TO_SPREAD * (2 if grouped else 1))
+    return min(BLOCK_BYTES_MAX, max(SPREAD_BLOCK_BYTES_MIN, 1 << share.bit_length() - 1))
+
+
+class DType(IntEnum):
+    FLOAT32 = 1
+
+
+class Reduction(IntEnum):
+    """Whether the gradients of the ranks are averaged or summed."""
+
+    MEAN = 1
+    """The sum of the contributions, divided by their number."""
+    SUM = 2
+
+
+class Mode(IntEnum):
+    """Who contributes to a step."""
+
+    FIXED = 1
+    """Every rank; a step waits for those that nobody holds."""
+    ELASTIC = 2
+    """The ranks that somebody holds, of which there may be more or fewer at each step."""
+    PUBLISHED = 3
+    """Nobody: rank 0 is the publisher, which replaces the weights as a whole."""
+    ROUNDS = 4
+    """Those that are ready, each with a weight: a step is a round, and group 0 makes its roster first."""
+    ASP = 50
+    """One rank alone: each push is an update of its own, and no rank waits for another."""
+    SSP = 51
+    """As ASP, but a rank waits when it is more than `staleness` steps ahead of the slowest."""
+
+    @property
+    def asynchronous(self) -> bool:
+        return self is Mode.ASP or self is Mode.SSP
+
+
+TABLE_MODES = frozenset({Mode.FIXED, Mode.ELASTIC, Mode.ASP, Mode.SSP})
+"""The modes in which a model can have tables."""
+
+CODEC_NAMES = {
+    **{codec.name.lower(): codec for codec in Codec},
+    "float32": Codec.FP32,
+    "bfloat16": Codec.BF16,
+    "float16": Codec.FP16,
+}
+
+
+GRADIENT_CODEC_NAMES = CODEC_NAMES | {codec.name.lower(): codec for codec in GradientCodec}
+
+
+def codec_named(name: str | Codec, field: str = "codec") -> Codec:
+    """The codec of that name. Raises ValueError that says which there are."""
+    found = CODEC_NAMES.get(name) if isinstance(name, str) else name
+    if not isinstance(found, Codec):
+        raise ValueError(f"{field} {name!r}: expected one of {', '.join(map(repr, CODEC_NAMES))}")
+    return found
+
+
+def gradient_codec_named(name: str | Codec | GradientCodec, field: str = "codec") -> Codec | GradientCodec:
+    """The codec of that name, for gradients. Raises ValueError that says which there are."""
+    found = GRADIENT_CODEC_NAMES.get(name) if isinstance(name, str) else name
+    if not isinstance(found, Codec | GradientCodec):
+        raise ValueError(f"{field} {name!r}: expected one of {', '.join(map(repr, GRADIENT_CODEC_NAMES))}")
+    return found
+
+
+class NonFinite(IntEnum):
+    """The policy for a gradient that contains NaN or infinity.
+
+    Attributes:
+        REJECT: Raise an error.
+        SKIP: Skip the step on all ranks.
+        ALLOW: Apply the gradient.
+    """
+
+    REJECT = 1
+    SKIP = 2
+    ALLOW = 3
+
+
+def rate_problems(field: str, value: float) -> list[Problem]:
+    """Of a learning rate that somebody asks for."""
+    sound = math.isfinite(value) and value >= 0.0 and math.isfinite(float32(value))
+    return [] if sound else [Problem(field, "a finite float32 >= 0", repr(value))]
+
+
+def optimizer_fields(shown: str) -> dict[str, str | float | bool]:
+    """Kind and parameters of an optimizer that is known by its text only: `Sgd(learning_rate=0.1, weight_decay=0)`.
+    Text of another form, as a newer server may have it, is the kind as a whole."""
+    kind, bracket, rest = shown.partition("(")
+    found: dict[str, str | float | bool] = {"kind": kind.lower()}
+    try:
+        for pair in rest.removesuffix(")").split(", ") if bracket else ():
+            name, _, value = pair.partition("=")
+            found[name] = value == "True" if value in ("True", "False") else float(value)
+    except ValueError:
+        return {"kind": shown}
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class TensorSpec:
+    """The name and shape of a tensor. `()` is a scalar, and no dimension may be 0."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: DType = DType.FLOAT32
+    group: int = 0
+    """The index of its parameter group, if the model has any."""
+    buffer: bool = False
+    """A buffer is not trained: a push replaces its values."""
+    aliases: tuple[str, ...] = ()
+    """Further names of a tied tensor, under which exported weights also contain it."""
+
+    @property
+    def elements(self) -> int:
+        """The number of elements. Each takes 4 bytes."""
+        return math.prod(self.shape)
+
+    def validate(self, where: str) -> Iterator[Problem]:
+        """Yield the invalid fields, with `where` as the prefix of their names. It never raises."""
+        yield from name_problems(f"{where}.name", self.name)
+        if self.dtype not in tuple(DType):
+            yield Problem(f"{where}.dtype", "FLOAT32", str(self.dtype))
+        if len(self.shape) > DIMENSIONS_MAX:
+            yield Problem(f"{where}.shape", f"at most {DIMENSIONS_MAX} dimensions", f"{len(self.shape)} dimensions")
+        elif any(not isinstance(size, int) or size < 1 for size in self.shape):
+            yield Problem(f"{where}.shape", "dimensions >= 1", repr(self.shape))
+        elif self.elements > PARAMETERS_MAX:
+            yield Problem(f"{where}.shape", f"at most {PARAMETERS_MAX} elements", repr(self.shape))
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSpec:
+    """A model as its creator describes it. Tensors lie one after the other, in this order, in one flat space."""
+
+    name: str
+    tensors: tuple[TensorSpec, ...]
+    optimizer: OptimizerSpec
+    ranks: int
+    reduction: Reduction = Reduction.MEAN
+    non_finite: NonFinite = NonFinite.REJECT
+    block_bytes: int = BLOCK_BYTES_DEFAULT
+    log_codec: Codec = Codec.FP32
+    """Of the sums in the log. Every replica applies what it decodes, so it decides about the bits."""
+    mode: Mode = Mode.FIXED
+    min_workers: int = 1
+    """Where ranks come and go: with fewer no step is made."""
+    grace_ms: int = 0
+    """Of rounds: how long one waits for the others once so many are ready."""
+    param_groups: tuple[OptimizerSpec, ...] = ()
+    """The hyperparameters of each parameter group, which a push may override. Empty: `optimizer` updates all tensors
+    alike, and only its learning rate can change."""
+    staleness: int = 0
+    """In SSP: how many steps a rank may be ahead of the slowest."""
+    tables: tuple[TableSpec, ...] = field(default=(), kw_only=True)
+    """The sparse embedding tables, which share the model's steps. With tables, a model needs no tensors."""
+
+    @property
+    def parameters(self) -> int:
+        return sum(tensor.elements for tensor in self.tensors)
+
+    def validate(self) -> list[Problem]:
+        """Every problem at once; empty when the spec may be used. Allocates nothing that grows with a shape."""
+        problems = list(name_problems("name", self.name))
+        problems += self.optimizer.validate()
+        if not 1 <= self.ranks <= RANKS_MAX:
+            problems.append(Problem("ranks", f"1 to {RANKS_MAX}", str(self.ranks)))
+        if self.reduction not in tuple(Reduction):
+            problems.append(Problem("reduction", "MEAN or SUM", str(self.reduction)))
+        if self.non_finite not in tuple(NonFinite):
+            problems.append(Problem("non_finite", "REJECT, SKIP or ALLOW", str(self.non_finite)))
+        if self.log_codec not in tuple(Codec):
+            problems.append(Problem("log_codec", either(codec.name for codec in Codec), str(self.log_codec)))
+        if self.mode not in tuple(Mode):
+            problems.append(Problem("mode", either(mode.name for mode in Mode), str(self.mode)))
+        most = 1 if self.mode in (Mode.FIXED, Mode.ASP, Mode.SSP) else max(1, self.ranks)
+        if not 1 <= self.min_workers <= most:
+            expected = f"1 to {most}, the ranks" if most > 1 else "1"
+            problems.append(Problem("min_workers", expected, str(self.min_workers)))
+        longest = GRACE_MS_MAX if self.mode is Mode.ROUNDS else 0
+        if not 0 <= self.grace_ms <= longest:
+            problems.append(Problem("grace_ms", f"0 to {longest}" if longest else "0", str(self.grace_ms)))
+        stalest = STALENESS_MAX if self.mode is Mode.SSP else 0
+        if not 0 <= self.staleness <= stalest:
+            problems.append(Problem("staleness", f"0 to {stalest}" if stalest else "0", str(self.staleness)))
+        sound_block = BLOCK_BYTES_MIN <= self.block_bytes <= BLOCK_BYTES_MAX
+        if not sound_block or self.block_bytes % BLOCK_BYTES_MULTIPLE:
+            expected = f"a multiple of {BLOCK_BYTES_MULTIPLE} from {BLOCK_BYTES_MIN} to {BLOCK_BYTES_MAX}"
+            problems.append(Problem("block_bytes", expected, str(self.block_bytes)))
+        problems += self._table_problems()
+        tensor_problems = list(self._tensor_problems())
+        if not tensor_problems and sound_block:
+            tensor_problems += self._size_problems()
+        return problems + (tensor_problems or list(self._group_problems()))
+
+    def _table_problems(self) -> Iterator[Problem]:
+        if len(self.tables) > TABLES_MAX:
+            yield Problem("tables", f"at most {TABLES_MAX} tables", f"{len(self.tables)} tables")
+            return
+        if self.tables and self.mode in set(Mode) - TABLE_MODES:
+            yield Problem("tables", f"mode {either(mode.name for mode in sorted(TABLE_MODES))}", Mode(self.mode).name)
+        names = {tensor.name for tensor in self.tensors} if self.tables else set()
+        for table in self.tables:
+            where = f"tables[{shown(repr(table.name))}]"
+            yield from table.validate(where)
+            if table.name in names:
+                yield Problem(f"{where}.name", "a name that no tensor or other table has", table.name)
+            names.add(table.name)
+
+    def _group_problems(self) -> Iterator[Problem]:
+        groups = self.param_groups
+        if len(groups) > PARAM_GROUPS_MAX:
+            yield Problem("param_groups", f"at most {PARAM_GROUPS_MAX} groups", f"{len(groups)} groups")
+            return
+        # In rounds the one group only makes buffers and tied names possible: contributions carry no hyperparameters.
+        only_for_buffers = self.mode is Mode.ROUNDS and groups == (self.optimizer,)
+        if groups and self.mode not in (Mode.FIXED, Mode.ELASTIC, Mode.ASP, Mode.SSP) and not only_for_buffers:
+            yield Problem("param_groups", "a model that is trained in steps", f"mode {Mode(self.mode).name}")
+        for index, group in enumerate(groups):
+            if type(group) is not type(self.optimizer):
+                yield Problem(f"param_groups[{index}]", self.optimizer.kind, group.kind)
+            for problem in group.validate():
+                yield replace(problem, field=problem.field.replace("optimizer", f"param_groups[{index}]"))
+        buffers = False
+        for position, tensor in enumerate(self.tensors):
+            where = f"tensors[{position}]"
+            if not 0 <= tensor.group < max(1, len(groups)):
+                yield Problem(f"{where}.group", f"one of {len(groups)} parameter groups", str(tensor.group))
+            if (tensor.buffer or tensor.aliases) and not groups:
+                yield Problem(f"{where}.buffer", "a model with parameter groups", "a buffer or aliases")
+            if tensor.buffer != buffers and (buffers or not position):
+                yield Problem(f"{where}.buffer", "at least one trained tensor, then the buffers", "another order")
+            buffers = tensor.buffer
+            for alias in tensor.aliases:
+                yield from name_problems(f"{where}.aliases", alias)
+        if groups and self.block_bytes >= BLOCK_BYTES_MIN and (most := self.block_tensors()) > BLOCK_TENSORS_MAX:
+            expected = f"blocks small enough to hold at most {BLOCK_TENSORS_MAX} tensors"
+            yield Problem("block_bytes", expected, f"{self.block_bytes}, with {most} tensors in one block")
+
+    def block_tensors(self) -> int:
+        """The largest number of tensors that share a block. Raises nothing."""
+        size = self.block_bytes // 4
+        most = count = filled = 0
+        buffers = False
+        for tensor in self.tensors:
+            if tensor.buffer != buffers:
+                buffers, count, filled = tensor.buffer, 0, 0
+            count, filled = count + 1, filled + tensor.elements
+            most = max(most, count)
+            if filled >= size:
+                filled %= size
+                count = int(filled > 0)
+        return most
+
+    def _tensor_problems(self) -> Iterator[Problem]:
+        if not (self.tensors or self.tables) or len(self.tensors) > TENSORS_MAX:
+            yield Problem("tensors", f"1 to {TENSORS_MAX} tensors", f"{len(self.tensors)} tensors")
+            return
+        seen: set[str] = set()
+        for position, tensor in enumerate(self.tensors):
+            if not _plain(tensor):
+                yield from tensor.validate(f"tensors[{position}]")
+            if tensor.name in seen:
+                yield Problem(f"tensors[{position}].name", "a name of its own", tensor.name)
+            seen.add(tensor.name)
+
+    def _size_problems(self) -> Iterator[Problem]:
+        if self.parameters > PARAMETERS_MAX:
+            yield Problem("tensors", f"at most {PARAMETERS_MAX} parameters", f"{self.parameters} parameters")
+        elif (blocks := -(-self.parameters * 4 // self.block_bytes)) > BLOCKS_MAX:
+            yield Problem("block_bytes", f"at most {BLOCKS_MAX} blocks", f"{blocks} blocks")
+
+
+_PLAIN_NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.:-]{{0,{NAME_CHARACTERS_MAX - 1}}}")
+
+
+def _plain(tensor: TensorSpec) -> bool:
+    """Whether its `validate` finds nothing, of the usual kind of tensor, in a fraction of the time: a model may have
+    thousands. False says nothing."""
+    shape = tensor.shape
+    if tensor.dtype is not DType.FLOAT32 or len(shape) > DIMENSIONS_MAX or not _PLAIN_NAME.fullmatch(tensor.name):
+        return False
+    return all(type(size) is int and size > 0 for size in shape) and math.prod(shape) <= PARAMETERS_MAX

@@ -1,0 +1,1 @@
+"""Networking that workers and servers share: gRPC channels, data connections (lanes), TLS and flow control."""

@@ -1,0 +1,124 @@
+"""Opens every gRPC channel: of clients, commands and nodes among each other.
+
+Owns the name of the target, and the options that all channels share: no web proxy, how fast a lost server is found
+again, at another address too, and how slow a link may be. Invariant: a call under TLS shows the certificate that lies
+on the disk when it begins. Must not know: who calls whom, what is retried.
+"""
+
+from __future__ import annotations
+
+import urllib.parse
+from collections.abc import Iterable
+from typing import Any, TypeAlias
+
+import grpc
+import grpc.aio
+
+from paramserver.net.tls import Certificates, Loaded
+
+Options: TypeAlias = Iterable[tuple[str, int | str]]
+
+CONNECT_MS = 2_500
+"""For one attempt to connect, which takes two round trips. gRPC calls it the least back-off; an attempt that is refused
+ends at once and is repeated after the back-off below. Longer, and a server that comes back at another address would
+wait for an attempt at the old one."""
+OPTIONS: tuple[tuple[str, int | str], ...] = (
+    # Parameter servers stand beside their workers; a web proxy from the environment would only break the streams. The
+    # second is for GRPC_ADDRESS_HTTP_PROXY, which the first does not cover.
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.address_http_proxy_enabled_addresses", ""),
+    ("grpc.min_reconnect_backoff_ms", CONNECT_MS),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 500),
+    # A name is looked up again after each failed attempt; gRPC would do so every 30 s at most.
+    ("grpc.dns_min_time_between_resolutions_ms", 500),
+)
+
+
+def open_channel(address: str, options: Options = (), certificates: Certificates | None = None) -> grpc.Channel:
+    """`options` win over the shared ones. Without `certificates` plain text."""
+    if certificates is None:
+        return grpc.insecure_channel(target(address), options=merged(options))
+    secured = _credentials(certificates, certificates.current())
+    return grpc.secure_channel(target(address), secured, options=merged(options))
+
+
+def open_async_channel(
+    address: str, options: Options = (), certificates: Certificates | None = None
+) -> grpc.aio.Channel:
+    """The same for asyncio; call it on the event loop."""
+    if certificates is None:
+        return grpc.aio.insecure_channel(target(address), options=merged(options))
+    return _SecureChannel(address, options, certificates)
+
+
+def _credentials(certificates: Certificates, loaded: Loaded) -> grpc.ChannelCredentials:
+    access_token = certificates.files.access_token
+    secured = grpc.ssl_channel_credentials(loaded.ca, loaded.key, loaded.cert)
+    if not access_token:
+        return secured
+    return grpc.composite_channel_credentials(secured, grpc.access_token_call_credentials(access_token))
+
+
+class _SecureChannel(grpc.aio.Channel):
+    """gRPC gives a channel its certificate for good. So this one is replaced when the files have changed; calls that
+    are under way end on the one before."""
+
+    def __init__(self, address: str, options: Options, certificates: Certificates) -> None:
+        self._address = address
+        self._options = options
+        self._certificates = certificates
+        self._loaded: Loaded | None = None
+        self._channel = self._newest()
+
+    def _newest(self) -> grpc.aio.Channel:
+        loaded = self._certificates.current()
+        if loaded is not self._loaded:
+            self._loaded = loaded
+            self._channel = grpc.aio.secure_channel(
+                target(self._address),
+                _credentials(self._certificates, loaded),
+                options=merged(self._options),
+            )
+        return self._channel
+
+    def unary_unary(self, *args: Any, **options: Any) -> Any:
+        return self._newest().unary_unary(*args, **options)
+
+    def unary_stream(self, *args: Any, **options: Any) -> Any:
+        return self._newest().unary_stream(*args, **options)
+
+    def stream_unary(self, *args: Any, **options: Any) -> Any:
+        return self._newest().stream_unary(*args, **options)
+
+    def stream_stream(self, *args: Any, **options: Any) -> Any:
+        return self._newest().stream_stream(*args, **options)
+
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+        return self._channel.get_state(try_to_connect)
+
+    async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
+        await self._channel.wait_for_state_change(last_observed_state)
+
+    async def channel_ready(self) -> None:
+        await self._channel.channel_ready()
+
+    async def close(self, grace: float | None = None) -> None:
+        await self._channel.close(grace)
+
+    async def __aenter__(self) -> _SecureChannel:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.close()
+
+
+def target(address: str) -> str:
+    """host:port as gRPC wants it: without a scheme, a host called `dns` or `unix` would be taken for one; and a full
+    name that ends with a dot is not found in /etc/hosts."""
+    host, colon, port = address.rpartition(":")
+    return f"dns:///{urllib.parse.quote(host.removesuffix('.') + colon + port, safe=':')}"
+
+
+def merged(options: Options) -> list[tuple[str, int | str]]:
+    return list({**dict(OPTIONS), **dict(options)}.items())

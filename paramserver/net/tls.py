@@ -1,0 +1,296 @@
+"""The certificates that a process shows and trusts.
+
+Owns the three PEM files, which are read again when they change. Invariants: files that do not fit together (a
+certificate is replaced and its key is not, yet) are not taken up, and the ones before stay in use; with certificates
+both ends of every connection prove who they are. Must not know: who may do what.
+"""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import logging
+import os
+import ssl
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import TypeAlias
+
+from paramserver.common.errors import WireError
+
+log = logging.getLogger("paramserver")
+
+CA, CERT, KEY = ENVIRONMENT = ("PARAMSERVER_TLS_CA", "PARAMSERVER_TLS_CERT", "PARAMSERVER_TLS_KEY")
+ACCESS_TOKEN = "PARAMSERVER_ACCESS_TOKEN"
+LOOK_S = 1.0
+"""How often the files are looked at, at most."""
+
+Path: TypeAlias = "str | os.PathLike[str]"
+
+
+class BadCertificates(WireError):
+    """The files cannot be used; one line says which, and why."""
+
+
+class BadAccessToken(BadCertificates):
+    """The text is no access token."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tls:
+    """The certificate files and access token for mutual TLS (mTLS) with a cluster.
+
+    `paramserver certs create` writes the files. They are read again when they change, so certificates can be renewed
+    without a restart. `connect()` raises `InvalidArgument` if they cannot be used.
+
+    Args:
+        ca: Path of the PEM file with the cluster's certificate authority (CA), which may be an intermediate CA.
+        cert: Path of the PEM file with this client's certificate, followed by any intermediate certificates.
+        key: Path of the PEM file with the certificate's unencrypted private key: RSA, ECDSA P-256 or ECDSA P-384.
+        access_token: The token that `paramserver token create` printed, if the cluster uses tokens. Defaults to the
+            environment variable `PARAMSERVER_ACCESS_TOKEN`.
+
+    Example:
+        ```python
+        tls = paramserver.Tls(ca="certs/ca.crt", cert="certs/client.crt", key="certs/client.key")
+        client = paramserver.connect("ps-1:7101,ps-2:7101,ps-3:7101", tls=tls)
+        ```
+    """
+
+    ca: Path
+    cert: Path
+    key: Path
+    access_token: str = field(default="", repr=False)
+
+
+def from_environment(environment: Mapping[str, str] = os.environ, names: Sequence[str] = ENVIRONMENT) -> Tls | None:
+    """None: plain text. Raises `BadCertificates` if only some of the three are set; it calls them `names`."""
+    found = [environment.get(name, "").strip() for name in ENVIRONMENT]
+    if not any(found):
+        return None
+    missing = [name for name, value in zip(names, found, strict=True) if not value]
+    if missing:
+        raise BadCertificates(f"{' and '.join(missing)} missing: TLS needs a CA, a certificate and its key")
+    ca, cert, key = found
+    return Tls(ca, cert, key, access_token(environment.get(ACCESS_TOKEN, "")))
+
+
+def access_token(text: str) -> str:
+    """The token in text that came from a file or a page. Raises `BadAccessToken` for what no call could carry, without
+    showing the secret."""
+    token = text.replace("\ufeff", "").strip()
+    for at, character in enumerate(token, start=1):
+        if not " " <= character <= "~":
+            raise BadAccessToken(
+                f"the access token ({ACCESS_TOKEN}) has {character!a} at position {at}; expected the line that "
+                "paramserver token create printed, without quotes and encoded as UTF-8"
+            )
+    return token
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """The files as they were at one moment."""
+
+    ca: bytes
+    cert: bytes
+    key: bytes = field(repr=False)
+    client: ssl.SSLContext
+    server: ssl.SSLContext
+    probe: ssl.SSLContext
+    """A client limited to TLS 1.2, for diagnoses: with later versions gRPC does not log what a client objects to."""
+
+
+class Certificates:
+    """`current` may be called from any thread. Raises `BadCertificates` when the files cannot be used at first."""
+
+    def __init__(self, files: Tls) -> None:
+        self.files = files
+        self._paths = [os.path.expanduser(path) for path in (files.ca, files.cert, files.key)]
+        self.rejected = ""
+        """Why the files on disk are not the ones in use; empty if they are."""
+        self._node = False
+        self._host: str | None = None
+        self._lock = threading.Lock()
+        self._looked_s = time.monotonic()
+        self._stamp = self._refused = self._stamps()
+        self._loaded = self._load()
+
+    def current(self) -> Loaded:
+        """The same object until other files lie there."""
+        with self._lock:
+            if time.monotonic() - self._looked_s >= LOOK_S:
+                self._looked_s = time.monotonic()
+                self._look()
+            return self._loaded
+
+    def require_node(self, host: str | None = None) -> None:
+        """Require a node's certificate, now and at each renewal. If the certificate is valid for `host` now, renewed
+        ones have to be too. Raises `BadCertificates`."""
+        with self._lock:
+            self._node = True
+            self._check_node(self._loaded)
+            if host is not None:
+                with contextlib.suppress(ssl.SSLError):  # peers report that, or they dial another name
+                    _handshake(self._loaded.client, self._loaded.server, host)
+                    self._host = host
+
+    def _look(self) -> None:
+        stamp = self._stamps()
+        if stamp == self._stamp:
+            self.rejected = ""
+            return
+        try:
+            self._loaded = self._load()
+        except (BadCertificates, OSError) as error:  # tried again: it may be a file descriptor that is lacking
+            self.rejected = f"the new certificate files were rejected, and the previous ones stay in use: {error}"
+            if stamp != self._refused:
+                log.warning("%s", self.rejected)
+            self._refused = stamp
+        else:
+            self._stamp, self.rejected = stamp, ""
+            log.info("loaded the new certificate from %s", self.files.cert)
+
+    def _stamps(self) -> list[tuple[int, ...]]:
+        found: list[tuple[int, ...]] = []
+        for path in self._paths:
+            with contextlib.suppress(OSError):
+                entry = os.stat(path)
+                found.append((entry.st_ino, entry.st_size, entry.st_mtime_ns))
+        return found
+
+    def _load(self) -> Loaded:
+        from paramserver.net import tls_chain
+
+        ca, cert, key = map(_pem, self._paths)
+        if problem := tls_chain.problem(cert, ca):
+            raise BadCertificates(f"{self._paths[1]} {problem}")
+        client, probe, anybody = (self._context(ssl.PROTOCOL_TLS_CLIENT) for _ in range(3))
+        probe.maximum_version = ssl.TLSVersion.TLSv1_2
+        anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+        loaded = Loaded(ca, cert, key, client, self._context(ssl.PROTOCOL_TLS_SERVER), probe)
+        if self._node:
+            self._check_node(loaded)
+        try:
+            _handshake(anybody, loaded.server, None)
+            if self._host is not None:
+                _handshake(client, loaded.server, self._host)
+        except ssl.SSLError as error:
+            raise BadCertificates(f"{self._paths[1]} {self._why(error, cert)}") from None
+        return loaded
+
+    def _why(self, error: ssl.SSLError, cert: bytes) -> str:
+        """Why this process's own certificate fails verification."""
+        from paramserver.net import tls_chain
+
+        code = getattr(error, "verify_code", 0)
+        if code == PURPOSE and "clientAuth" in tls_chain.missing_usages(cert):
+            return "lacks the extended key usage clientAuth, which both clients and nodes need; issue it with that"
+        if code in WRONG_HOST:
+            return f"is not valid for {self._host}, this node's address; add it as a subject alternative name"
+        if code in WRONG_TIME:
+            return tls_chain.out_of_date(cert, reason_of(error))
+        hint = "; append any intermediate certificates to it, or use its issuer as the CA" * (code in NO_ISSUER)
+        return f"{reason_of(error)} ({self._paths[0]}){hint}"
+
+    def _check_node(self, loaded: Loaded) -> None:
+        if not is_node(loaded.cert):
+            raise BadCertificates(
+                f"{self._paths[1]} lacks the extended key usage serverAuth, so it is a client certificate; a server "
+                "needs a certificate with both serverAuth and clientAuth"
+            )
+
+    def _context(self, protocol: int) -> ssl.SSLContext:
+        """Of one side, from the files as they are now."""
+        context = ssl.SSLContext(protocol)
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is trusted, as it is by gRPC
+        ca, cert, key = self._paths
+        try:
+            context.load_verify_locations(ca)
+        except ssl.SSLError:
+            raise BadCertificates(f"{ca} contains no certificate in PEM format") from None
+        try:
+            context.load_cert_chain(cert, key, password="")
+        except ssl.SSLError as error:
+            raise BadCertificates(f"cannot load {cert} and {key}: {_NOT_LOADED.get(error.reason, _NOT_PEM)}") from None
+        if protocol == ssl.PROTOCOL_TLS_SERVER:
+            context.num_tickets = 0  # no connection of ours is resumed
+        return context
+
+
+def _pem(path: str) -> bytes:
+    """Without byte-order marks: Python's OpenSSL reads over them, and gRPC's library does not."""
+    try:
+        with open(path, "rb") as file:
+            contents = file.read()
+    except OSError as error:
+        raise BadCertificates(f"{path}: {error.strerror or error}") from None
+    if "-----BEGIN".encode("utf-16-le") in contents:
+        raise BadCertificates(f"{path} is in UTF-16; save it again with the encoding UTF-8")
+    if not contents.strip():
+        raise BadCertificates(f"{path} is empty")
+    if b"-----\r" in contents and b"\n" not in contents.strip():
+        raise BadCertificates(f"{path} has CR line endings; save it again with LF or CRLF")
+    return contents.replace(codecs.BOM_UTF8, b"")
+
+
+def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None) -> None:
+    """A handshake in memory, so that a bad certificate is found before others refuse it. Raises `ssl.SSLError`."""
+    to_judge, from_judge = ssl.MemoryBIO(), ssl.MemoryBIO()
+    shows = client.wrap_bio(from_judge, to_judge, server_hostname=host)
+    judges = server.wrap_bio(to_judge, from_judge, server_side=True)
+    for side in (shows, judges, shows, judges):
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+
+
+_NOT_PEM = "both must be in PEM format, and the key must not have a password"
+_NOT_LOADED = {
+    "KEY_VALUES_MISMATCH": "the key does not match the certificate",
+    "NO_CERTIFICATE_ASSIGNED": "the key does not match the certificate",
+    "EE_KEY_TOO_SMALL": "the key is too short; use RSA with at least 2048 bits, P-256 or P-384",
+    "CA_KEY_TOO_SMALL": "the key of a CA in the chain is too short; use RSA with at least 2048 bits, P-256 or P-384",
+    "CA_MD_TOO_WEAK": "the certificate is signed with a weak hash, such as SHA-1; sign it with SHA-256",
+}
+WRONG_TIME, NO_ISSUER, PURPOSE, WRONG_HOST = (9, 10), (2, 18, 19, 20, 21), 26, (62, 64)
+REASONS = {
+    9: "is not valid yet",
+    10: "has expired",
+    **dict.fromkeys(NO_ISSUER, "was issued by an untrusted CA"),
+    PURPOSE: "has the wrong extended key usage (nodes need serverAuth and clientAuth, clients need clientAuth)",
+    **dict.fromkeys(WRONG_HOST, "is not valid for the host name or address that was dialed"),
+}
+"""By OpenSSL's number for what is wrong with a certificate."""
+
+
+def reason_of(error: ssl.SSLError) -> str:
+    """What is wrong with a certificate, as the end of a sentence about it."""
+    if not isinstance(error, ssl.SSLCertVerificationError):
+        return f"was rejected: {error.reason}"
+    return REASONS.get(error.verify_code, f"was rejected: {error.verify_message}")
+
+
+@lru_cache(maxsize=16)
+def certificates_of(files: Tls) -> Certificates:
+    """One for all connections of a process that use the same files."""
+    return Certificates(files)
+
+
+def certificates(files: Tls | None) -> Certificates | None:
+    """None stays plain text."""
+    return None if files is None else certificates_of(files)
+
+
+# --- what a certificate is for --------------------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=1024)
+def is_node(pem: bytes) -> bool:
+    """Whether a certificate is a node's: it may serve (extended key usage: serverAuth). Those of clients may not."""
+    from paramserver.net import tls_chain
+
+    return "serverAuth" not in tls_chain.missing_usages(pem)

@@ -1,0 +1,111 @@
+"""What is said when two ends do not trust each other: which of them, and why.
+
+Owns the words for each way in which a handshake fails. gRPC tells a client only that its connection was closed, so
+`explain` tries a handshake of its own. Must not know: who asks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+from typing import Any
+
+import grpc
+
+from paramserver.net.channels import open_channel
+from paramserver.net.tls import REASONS, Certificates, reason_of
+
+EXPLAIN_S = 2.0
+ANSWER_S = 0.5
+HOW = "see docs/operate/security.md"
+I_SPEAK_TLS = "/paramserver.v1.Security/ISpeakTls"
+"""What a client under TLS calls on a server that speaks plain text, so that the server's log says it, too. It carries
+nothing."""
+
+_ALERTS = {
+    "CERTIFICATE_REQUIRED": "requires a client certificate, and none was sent",
+    "CERTIFICATE_EXPIRED": "reports that our certificate has expired (check both clocks)",
+    "UNKNOWN_CA": "does not trust the CA of our certificate",
+    "UNSUPPORTED_CERTIFICATE": "reports that our certificate has the wrong extended key usage",
+    "BAD_CERTIFICATE": "rejected our certificate (check its validity period and both clocks)",
+    "CERTIFICATE_UNKNOWN": "rejected our certificate",
+}
+"""By how OpenSSL names what the other end said."""
+_VERIFIED = {"not yet valid": 9, "expired": 10, "self": 18, "issuer": 20, "first certificate": 21, "purpose": 26}
+"""By what OpenSSL says of a certificate: its number for that."""
+_PLAIN = ("HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "WRONG_VERSION_NUMBER", "UNKNOWN_PROTOCOL", "RECORD_LAYER_FAILURE")
+
+
+def is_plain(error: OSError) -> bool:
+    """Whether what came was no TLS."""
+    return getattr(error, "reason", None) in _PLAIN
+
+
+def why(error: OSError) -> str:
+    """What a handshake failed of, as the end of a sentence about the other end."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"presented a certificate that {reason_of(error)}"
+    reason = getattr(error, "reason", None) or ""
+    return _known(reason) or f"ended the handshake ({error.strerror or reason or type(error).__name__})"
+
+
+def why_named(reason: str, detail: str) -> str:
+    """The same from the words of OpenSSL, as gRPC logs them."""
+    if reason == "CERTIFICATE_VERIFY_FAILED" and detail:
+        number = next((number for words, number in _VERIFIED.items() if words in detail), 0)
+        return f"presented a certificate that {REASONS.get(number, f'was rejected: {detail}')}"
+    return _known(reason) or f"ended the handshake ({reason})"
+
+
+def _known(reason: str) -> str:
+    if reason in _PLAIN:
+        return "uses plain text, but this process uses TLS"
+    if reason in ("PEER_DID_NOT_RETURN_A_CERTIFICATE", "CERTIFICATE_VERIFY_FAILED"):
+        return "presented no certificate"
+    return next((text for name, text in _ALERTS.items() if reason.endswith(f"ALERT_{name}")), "")
+
+
+def explain(address: str, ours: Certificates | None) -> str:
+    """Why a server that listens is not reached, where that is due to TLS; else empty. Blocks for up to some seconds."""
+    host, _, port = address.rpartition(":")
+    host = host.strip("[]").removesuffix(".")
+    try:
+        connection = socket.create_connection((host, int(port)), EXPLAIN_S)
+    except OSError:
+        return ""
+    with connection:
+        if ours is None:
+            return f"{address} uses TLS, but this process has no certificates; {HOW}" if _is_tls(connection) else ""
+        try:
+            ours.current().probe.wrap_socket(connection, server_hostname=host).close()
+        except (ssl.SSLEOFError, TimeoutError):
+            return ""  # it is overloaded, or stopping
+        except ssl.SSLError as error:
+            if is_plain(error):
+                _say_so(address)
+            return f"{address} {why(error)}; {HOW}"
+        except OSError:
+            return ""
+    return ""
+
+
+def _say_so(address: str) -> None:
+    with contextlib.suppress(grpc.RpcError), open_channel(address) as channel:
+        call: Any = channel.unary_unary(I_SPEAK_TLS)
+        call(b"", timeout=ANSWER_S)
+
+
+def _is_tls(connection: socket.socket) -> bool:
+    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    try:
+        anybody.wrap_socket(connection).close()
+    except OSError:
+        return False
+    return True
+
+
+def may_explain(details: str) -> bool:
+    """Whether gRPC's words for a failed connection may mean that the two ends do not speak the same."""
+    return any(sign in details for sign in ("Socket closed", "andshake", "SETTINGS", "Connection reset"))

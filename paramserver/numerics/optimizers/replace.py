@@ -1,0 +1,48 @@
+"""The update of a model whose optimizer runs on the workers: the reduced contributions replace the values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
+
+import numpy as np
+
+from paramserver.numerics.codecs import Encoded, floats
+from paramserver.numerics.optimizers.interface import OptimizerSpec, State, Update, canonicalise
+from paramserver.numerics.types import Flat
+
+
+@dataclass(frozen=True, slots=True)
+class Replace(OptimizerSpec):
+    """weights = gradient. The hyperparameters, which every optimizer must have, are ignored.
+
+    With the reduction MEAN, a step is a durable all-reduce. With SUM, a block to which one rank contributes gets that
+    rank's bits, also if they are not numbers.
+    """
+
+    learning_rate: float = 0.0
+    weight_decay: float = 0.0
+
+    kind: ClassVar[str] = "replace"
+    usual_rates: ClassVar[Mapping[str, float]] = {}
+    known_answer: ClassVar[str] = "9e4a662e44f1135775de1c41a97724f5"
+
+    @classmethod
+    def examples(cls) -> tuple[Self, ...]:
+        return (cls(),)
+
+    def in_torch(self) -> dict[str, Any]:
+        return {}
+
+    def update(self, update: Update) -> tuple[float, ...]:
+        if update.count == 1:
+            floats(update.gradient, update.out)
+        else:
+            values = floats(update.gradient, update.out if isinstance(update.gradient, Encoded) else None)
+            np.divide(values, np.float32(update.count), out=update.out)
+            canonicalise(update.out)
+        return ()
+
+    def textbook(self, weights: Flat, gradient: Flat, state: State, rate: float) -> tuple[Flat, State]:
+        return gradient.copy(), state

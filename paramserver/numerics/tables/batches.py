@@ -1,0 +1,153 @@
+"""The gradients of one step for the rows of one table, and their sums.
+
+Every addition has a fixed order: repeats of a key are added in batch order, and ranks over the tree of S4
+fixed-sum-tree. Neither order depends on other keys, so cutting a batch into parts or pieces changes no result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.common.checksum import Buffer
+from paramserver.numerics import kernels
+from paramserver.numerics.norms import norm_of
+from paramserver.numerics.tables.keys import CHUNK_VALUES, HASH, Distinct, Hashes, as_items, buckets_of, check_hashes
+from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, TableSpec
+from paramserver.numerics.types import FLOAT, Flat
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Batch:
+    """One gradient per distinct key. The arrays are contiguous and never modified."""
+
+    hashes: Hashes
+    """In ascending order."""
+    gradients: Flat
+    """Shape (keys, dim)."""
+    counts: npt.NDArray[np.uint8] | None = None
+    """How often each key occurred, up to 255. Present only if the table has `admit_after`."""
+
+    def __len__(self) -> int:
+        return len(self.hashes)
+
+    def __getitem__(self, part: slice) -> Batch:
+        return Batch(self.hashes[part], self.gradients[part], None if self.counts is None else self.counts[part])
+
+    @property
+    def nbytes(self) -> int:
+        return self.hashes.nbytes + self.gradients.nbytes + (0 if self.counts is None else len(self.counts))
+
+    @classmethod
+    def empty(cls, spec: TableSpec) -> Batch:
+        return cls(np.empty(0, HASH), np.empty((0, spec.dim), FLOAT), np.empty(0, np.uint8) if spec.counted else None)
+
+    def buffers(self) -> list[memoryview]:
+        """The encoded batch, without a copy: hashes, gradients, then counts."""
+        arrays = (self.hashes, self.gradients, self.counts)
+        return [array.reshape(-1).view(np.uint8).data for array in arrays if array is not None]
+
+    @classmethod
+    def decode(cls, spec: TableSpec, buffer: Buffer, buckets: range | None = None) -> Batch:
+        """The batch that `buffers` encoded, without a copy. Raises ValueError."""
+        data = np.frombuffer(buffer, np.uint8)
+        count = rows_in(spec, len(data))
+        hashes, end = data[: 8 * count].view(HASH), (8 + 4 * spec.dim) * count
+        check_hashes(spec, hashes, buckets)
+        gradients = data[8 * count : end].view(FLOAT).reshape(count, spec.dim)
+        return cls(hashes, gradients, data[end:] if spec.counted else None)
+
+    def pieces(self, max_bytes: int) -> list[Batch]:
+        """Consecutive pieces of at most `max_bytes`, but at least one row. An empty batch is one piece."""
+        if not len(self):
+            return [self]
+        size = max(1, max_bytes // (self.nbytes // len(self)))
+        return [self[start : start + size] for start in range(0, len(self), size)]
+
+
+def row_bytes(spec: TableSpec) -> int:
+    """The size of one key in an encoded batch."""
+    return 8 + 4 * spec.dim + spec.counted
+
+
+def rows_in(spec: TableSpec, size: int) -> int:
+    """The number of keys in an encoded batch of this size. Raises ValueError."""
+    count, rest = divmod(size, row_bytes(spec))
+    if rest:
+        raise ValueError(f"table {spec.name!r}: {size} bytes are not rows of {spec.dim} values with keys")
+    return count
+
+
+def joined(spec: TableSpec, pieces: Sequence[Batch]) -> Batch:
+    """Consecutive pieces as one batch."""
+    if len(pieces) <= 1:
+        return pieces[0] if pieces else Batch.empty(spec)
+    counts = [piece.counts for piece in pieces if piece.counts is not None]
+    return Batch(
+        np.concatenate([piece.hashes for piece in pieces]),
+        np.concatenate([piece.gradients for piece in pieces]),
+        np.concatenate(counts) if counts else None,
+    )
+
+
+def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> Batch:
+    """Add the gradients of repeated keys in batch order. `gradients` has one row per key of the batch."""
+    gradients = np.ascontiguousarray(gradients, FLOAT).reshape(len(keys.inverse), spec.dim)
+    sums = np.full((len(keys.hashes), spec.dim), -0.0, FLOAT)  # -0.0 + x is x, even for x = -0.0
+    batch = Batch(keys.hashes, sums, _saturated(np.bincount(keys.inverse)) if spec.counted else None)
+    if kernels.native is not None:
+        kernels.native.rows_add_at(spec.dim, sums, keys.inverse, gradients)
+        return batch
+    columns, size = np.arange(spec.dim), max(1, CHUNK_VALUES // spec.dim)
+    with np.errstate(all="ignore"):
+        for start in range(0, len(gradients), size):
+            # `add.at` is several times faster on flat arrays.
+            targets = keys.inverse[start : start + size, None].astype(np.intp) * spec.dim + columns
+            np.add.at(sums.reshape(-1), targets.reshape(-1), gradients[start : start + size].reshape(-1))
+    return batch
+
+
+def merged(spec: TableSpec, by_rank: Sequence[Batch | None]) -> Batch:
+    """The sum over ranks. A rank that lacks a key, or is None, is left out of that key's sum."""
+    if len(by_rank) <= 1:
+        return by_rank[0] if by_rank and by_rank[0] is not None else Batch.empty(spec)
+    half = 1 << ((len(by_rank) - 1).bit_length() - 1)
+    left, right = merged(spec, by_rank[:half]), merged(spec, by_rank[half:])
+    if not len(left) or not len(right):
+        return left if len(left) else right
+    if kernels.native is not None:
+        size = len(left) + len(right)
+        counted = np.empty(size, np.uint8) if spec.counted else None
+        out = Batch(np.empty(size, HASH), np.empty((size, spec.dim), FLOAT), counted)
+        arrays = ((batch.hashes, batch.gradients, batch.counts) for batch in (left, right, out))
+        return out[: kernels.native.rows_merge(spec.dim, *arrays)]
+    both = joined(spec, (left, right))
+    order = both.hashes.argsort(kind="stable")
+    hashes = both.hashes[order]
+    again = np.flatnonzero(hashes[1:] == hashes[:-1]) + 1
+    first, second, kept = order[again - 1], order[again], np.delete(order, again)
+    with np.errstate(all="ignore"):
+        sums = both.gradients.take(first, axis=0) + both.gradients.take(second, axis=0)
+    as_items(both.gradients)[first] = as_items(sums)
+    counts = both.counts
+    if counts is not None:
+        counts[first] = _saturated(counts[first].astype(np.int64) + counts[second])
+        counts = counts[kept]
+    return Batch(both.hashes[kept], both.gradients.take(kept, axis=0), counts)
+
+
+def _saturated(counts: npt.NDArray[np.int64]) -> npt.NDArray[np.uint8]:
+    return np.minimum(counts, ADMIT_AFTER_MAX).astype(np.uint8)
+
+
+def norms(spec: TableSpec, batch: Batch) -> list[float]:
+    """The norm of each bucket that has keys. `wire.norms.combined` of all of them does not depend on the parts."""
+    if not len(batch):
+        return []
+    buckets = buckets_of(spec, batch.hashes)
+    edges = [0, *(np.flatnonzero(buckets[1:] != buckets[:-1]) + 1).tolist(), len(batch)]
+    return [norm_of(batch.gradients[start:stop].reshape(-1)) for start, stop in pairwise(edges)]

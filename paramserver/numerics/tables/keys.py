@@ -1,0 +1,139 @@
+"""Keys, their hashes, and the initial value of a key's row.
+
+A key is sent, sorted and stored as its hash, a one-to-one function of its 64 bits. One sort by hash therefore removes
+repeats and groups the keys by bucket and by part.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.numerics import kernels
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
+
+HASH = np.dtype("<u8")
+HASHES_END = 1 << 64
+GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+CHUNK_VALUES = 1 << 16
+"""NumPy works on this many values at once, so that they stay in cache between operations."""
+
+Hashes: TypeAlias = npt.NDArray[np.uint64]
+Keys: TypeAlias = npt.NDArray[np.int64]
+Positions: TypeAlias = npt.NDArray[np.int32]
+
+_FIRST, _SECOND = 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
+
+
+def mixed(values: Hashes) -> Hashes:
+    """The finalizer of SplitMix64."""
+    result = values ^ (values >> np.uint64(30))
+    result *= np.uint64(_FIRST)
+    result ^= result >> np.uint64(27)
+    result *= np.uint64(_SECOND)
+    result ^= result >> np.uint64(31)
+    return result
+
+
+def hashed(keys: Keys) -> Hashes:
+    """The hashes of integer keys, flattened."""
+    return mixed(np.ascontiguousarray(keys, np.int64).reshape(-1).view(HASH))
+
+
+def unhashed(hashes: Hashes) -> Keys:
+    """The inverse of `hashed`."""
+
+    def unshifted(values: Hashes, by: int) -> Hashes:
+        return values ^ (values >> np.uint64(by)) ^ (values >> np.uint64(2 * by))
+
+    values = unshifted(hashes, 31) * np.uint64(pow(_SECOND, -1, HASHES_END))
+    values = unshifted(values, 27) * np.uint64(pow(_FIRST, -1, HASHES_END))
+    return unshifted(values, 30).view(np.int64)
+
+
+def buckets_of(spec: TableSpec, hashes: Hashes) -> npt.NDArray[np.uint8]:
+    """The bucket of each hash."""
+    return (hashes >> np.uint64(56) >> np.uint64(9 - spec.buckets.bit_length())).astype(np.uint8)
+
+
+def below(hashes: Hashes, limit: int) -> int:
+    """The number of ascending hashes that are below `limit`, which may be 2**64."""
+    return len(hashes) if limit >= HASHES_END else int(hashes.searchsorted(np.uint64(limit)))
+
+
+def cut(spec: TableSpec, hashes: Hashes, buckets: range) -> slice:
+    """The ascending hashes that belong to these buckets."""
+    return slice(below(hashes, spec.first_hash(buckets.start)), below(hashes, spec.first_hash(buckets.stop)))
+
+
+def check_hashes(spec: TableSpec, hashes: Hashes, buckets: range | None = None) -> None:
+    """Raise ValueError unless the hashes ascend strictly and belong to these buckets."""
+    if not (hashes[1:] > hashes[:-1]).all():
+        raise ValueError(f"table {spec.name!r}: the keys are repeated or not in the order of their hashes")
+    if buckets is not None and len(hashes):
+        if int(hashes[0]) < spec.first_hash(buckets.start) or int(hashes[-1]) >= spec.first_hash(buckets.stop):
+            raise ValueError(f"table {spec.name!r}: a key belongs to another group")
+
+
+def as_items(rows: npt.NDArray[Any]) -> npt.NDArray[np.void]:
+    """A view of a matrix with one item per row, which NumPy scatters much faster."""
+    return rows.view(f"V{rows.shape[1] * rows.itemsize}")[:, 0]
+
+
+def taken(source: Flat, rows: Positions, out: Flat | None = None) -> Flat:
+    """`source[rows]` of a contiguous matrix."""
+    out = np.empty((len(rows), source.shape[1]), FLOAT) if out is None else out
+    if kernels.native is None:
+        return source.take(rows, axis=0, out=out, mode="clip")  # the default mode copies twice
+    kernels.native.rows_take(source.shape[1], source, rows, out)
+    return out
+
+
+def initial_parameters(spec: TableSpec) -> tuple[int, float]:
+    """The salt of the hashes, and the value of one unit of a 24-bit random number."""
+    salt = ((spec.seed or 0) * _FIRST + _SECOND) % HASHES_END
+    return salt, float(np.float32(spec.init_scale * 2.0**-23))
+
+
+def initial_rows(spec: TableSpec, hashes: Hashes) -> Flat:
+    """The weights of keys that have no row: uniform in [-init_scale, init_scale), from the seed and the key."""
+    salt, unit = initial_parameters(spec)
+    rows = np.zeros((len(hashes), spec.dim), FLOAT)
+    if unit:
+        pairs = np.arange(1, (spec.dim + 1) // 2 + 1, dtype=HASH) * GOLDEN
+        size = max(1, CHUNK_VALUES // spec.dim)
+        for start in range(0, len(hashes), size):
+            words = mixed((hashes[start : start + size, None] ^ np.uint64(salt)) + pairs).view(np.int32)
+            np.multiply((words[:, : spec.dim] >> 8).astype(FLOAT), np.float32(unit), out=rows[start : start + size])
+    return rows
+
+
+@dataclass(frozen=True, slots=True)
+class Distinct:
+    """The distinct keys of a batch."""
+
+    hashes: Hashes
+    """In ascending order."""
+    inverse: Positions
+    """For each key of the flattened batch, its position in `hashes`."""
+
+    def expand(self, rows: Flat) -> Flat:
+        """One row per key of the batch, from one row per distinct key."""
+        return taken(np.ascontiguousarray(rows, FLOAT), self.inverse)
+
+
+def distinct(keys: Keys) -> Distinct:
+    """Remove the repeats from integer keys of any shape."""
+    if kernels.native is None:
+        hashes, positions = np.unique(hashed(keys), return_inverse=True)
+        return Distinct(hashes, positions.astype(np.int32))
+    flat = np.ascontiguousarray(keys, np.int64).reshape(-1)
+    found, inverse = np.empty_like(flat), np.empty(len(flat), np.int32)
+    hashes = hashed(found[: kernels.native.rows_distinct(flat, found, inverse)])
+    order, places = hashes.argsort(), np.empty(len(hashes), np.int32)
+    places[order] = np.arange(len(hashes), dtype=np.int32)
+    return Distinct(hashes.take(order), places.take(inverse))

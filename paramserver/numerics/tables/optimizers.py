@@ -1,0 +1,262 @@
+"""The optimizers of tables, which update only the rows that a step touches.
+
+A stored row is its weights followed by its optimizer state. `rule_of` reduces an optimizer and a step to a few float32
+numbers, and `updated` is the NumPy definition of the update, which `numerics/kernels/rows.c` reproduces bit for bit (S13
+deterministic-arithmetic).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from enum import IntEnum
+from typing import ClassVar, NamedTuple, TypeAlias
+
+import numpy as np
+
+from paramserver.common.errors import Problem
+from paramserver.numerics.optimizers import Adagrad, Adam, Sgd
+from paramserver.numerics.optimizers.interface import canonicalise, decimal
+from paramserver.numerics.types import FLOAT, Flat, float32
+
+_LANES = 8
+"""Row-wise Adagrad adds column j to partial sum j % 8, then halves the partial sums three times."""
+_FTRL_RATE_MIN = 1e-20
+"""A lower rate counts as 0, because dividing by it could overflow."""
+
+
+@dataclass(frozen=True)
+class _OnlyForTables:
+    learning_rate: float
+
+    def __post_init__(self) -> None:
+        for name, value in self.numbers().items():
+            object.__setattr__(self, name, float32(value))
+
+    def __str__(self) -> str:
+        shown = (f"{name}={decimal(value):.9g}" for name, value in self.numbers().items())
+        return f"{type(self).__name__}({', '.join(shown)})"
+
+    def numbers(self) -> dict[str, float]:
+        """The parameters by name."""
+        return asdict(self)
+
+    def _problems(self, guard: str) -> list[Problem]:
+        """`guard` is the parameter that keeps a denominator above zero."""
+        numbers = self.numbers()
+        problems = [
+            Problem(f"optimizer.{name}", "a finite number >= 0", repr(value))
+            for name, value in numbers.items()
+            if not (math.isfinite(value) and value >= 0.0)
+        ]
+        if numbers[guard] == 0.0 and numbers["initial_accumulator_value"] == 0.0:
+            problems.append(Problem(f"optimizer.{guard}", "a finite number > 0", "0.0"))
+        return problems
+
+
+@dataclass(frozen=True)
+class RowwiseAdagrad(_OnlyForTables):
+    """squares += mean(gradient^2), one number per row;
+    weights -= learning_rate / (sqrt(squares + initial_accumulator_value) + epsilon) * gradient"""
+
+    weight_decay: float = 0.0
+    initial_accumulator_value: float = 0.0
+    epsilon: float = 1e-10
+
+    kind: ClassVar[str] = "rowwise_adagrad"
+    slots: ClassVar[tuple[str, ...]] = ("square_sum",)
+
+    def validate(self) -> list[Problem]:
+        """Return the invalid parameters."""
+        return self._problems("epsilon")
+
+
+@dataclass(frozen=True)
+class Ftrl(_OnlyForTables):
+    """FTRL-Proximal (McMahan et al., 2013, algorithm 1). The slots are the paper's n and z."""
+
+    l1: float = 0.0
+    l2: float = 0.0
+    beta: float = 1.0
+    initial_accumulator_value: float = 0.0
+
+    kind: ClassVar[str] = "ftrl"
+    slots: ClassVar[tuple[str, ...]] = ("square_sum", "linear")
+
+    def validate(self) -> list[Problem]:
+        """Return the invalid parameters."""
+        return self._problems("beta")
+
+
+def rowwise_adagrad(
+    learning_rate: float, *, weight_decay: float = 0.0, initial_accumulator_value: float = 0.0, epsilon: float = 1e-10
+) -> RowwiseAdagrad:
+    """Adagrad with one accumulator per row, as in TorchRec. It needs about half the memory of `adagrad`.
+
+    Args:
+        learning_rate: The step size.
+        weight_decay: The L2 penalty, which is added to the gradient of the rows that a step touches.
+        initial_accumulator_value: The starting value of the sum of mean squared gradients.
+        epsilon: Added to the denominator.
+
+    Returns:
+        The optimizer to create a table with, which raises `InvalidArgument` for invalid values. Dense weights cannot
+        use it.
+    """
+    return RowwiseAdagrad(learning_rate, weight_decay, initial_accumulator_value, epsilon)
+
+
+def ftrl(
+    learning_rate: float, *, l1: float = 0.0, l2: float = 0.0, beta: float = 1.0, initial_accumulator_value: float = 0.0
+) -> Ftrl:
+    """FTRL-Proximal (McMahan et al., 2013), whose L1 penalty sets weights to exactly zero.
+
+    FTRL computes a weight from its gradients, so the first update of a row discards most of its random initial value.
+    Pretrained rows keep theirs. A change of the learning rate affects only later gradients.
+
+    Args:
+        learning_rate: The paper's alpha. A step with a rate of 0 changes no weight.
+        l1: The L1 penalty.
+        l2: The L2 penalty. Keras calls half of this value `l2_regularization_strength`.
+        beta: Added to the root of the sum of squared gradients.
+        initial_accumulator_value: The starting value of that sum.
+
+    Returns:
+        The optimizer to create a table with, which raises `InvalidArgument` for invalid values. Dense weights cannot
+        use it.
+    """
+    return Ftrl(learning_rate, l1, l2, beta, initial_accumulator_value)
+
+
+RowOptimizer: TypeAlias = Sgd | Adagrad | RowwiseAdagrad | Adam | Ftrl
+ROW_OPTIMIZERS: dict[str, type[RowOptimizer]] = {one.kind: one for one in (Sgd, Adagrad, RowwiseAdagrad, Adam, Ftrl)}
+
+
+def row_optimizer(kind: str, numbers: Mapping[str, float]) -> RowOptimizer:
+    """The optimizer with this `kind` and these `numbers()`. Raises ValueError."""
+    try:
+        return ROW_OPTIMIZERS[kind](**numbers)
+    except (KeyError, TypeError):
+        raise ValueError(f"unknown table optimizer {kind!r} with parameters {numbers!r}") from None
+
+
+def slot_columns(optimizer: RowOptimizer, dim: int) -> dict[str, slice]:
+    """The columns of a stored row that hold each slot of the optimizer."""
+    size = 1 if isinstance(optimizer, RowwiseAdagrad) else dim
+    return {name: slice(dim + at * size, dim + (at + 1) * size) for at, name in enumerate(optimizer.slots)}
+
+
+class Formula(IntEnum):
+    """The same numbers are in `numerics/kernels/rows.c`."""
+
+    SGD = 0
+    ADAGRAD = 1
+    ROWWISE_ADAGRAD = 2
+    ADAM = 3
+    FTRL = 4
+    """Its weights are proportional to the current rate. Only tables that are not revised use it."""
+    FTRL_ANY_RATE = 5
+    """Bit-identical to FTRL while the rate is constant."""
+
+
+class Rule(NamedTuple):
+    """The update of one step. Every number is rounded to float32 before use."""
+
+    formula: Formula
+    divisor: float
+    rate: float
+    weight_decay: float = 0.0
+    epsilon: float = 0.0
+    """For FTRL, beta."""
+    initial: float = 0.0
+    first: float = 0.0
+    """For Adam, 1 - beta1. For FTRL, the L1 penalty."""
+    second: float = 0.0
+    """For Adam, 1 - beta2. For FTRL, the L2 penalty."""
+
+
+def rule_of(
+    optimizer: RowOptimizer, updates: int, divisor: float, learning_rate: float | None, *, revised: bool = True
+) -> Rule:
+    """The rule for a table that has been updated in `updates` earlier steps."""
+    rate = optimizer.learning_rate if learning_rate is None else float32(learning_rate)
+    if isinstance(optimizer, Ftrl):
+        if rate <= (_FTRL_RATE_MIN if revised else 0.0):  # the formula divides by the rate
+            return Rule(Formula.SGD, divisor, 0.0)
+        formula, initial = Formula.FTRL_ANY_RATE if revised else Formula.FTRL, optimizer.initial_accumulator_value
+        return Rule(formula, divisor, rate, 0.0, optimizer.beta, initial, optimizer.l1, optimizer.l2)
+    decay = optimizer.weight_decay
+    if isinstance(optimizer, Sgd):
+        return Rule(Formula.SGD, divisor, rate, decay)
+    if isinstance(optimizer, Adam):
+        # As torch.optim.SparseAdam: the bias correction counts the table's steps, not the row's.
+        power1, power2 = optimizer.scalars_after(updates + 1)
+        rate *= math.sqrt(1.0 - power2) / (1.0 - power1)
+        keep1, keep2 = 1.0 - optimizer.beta1, 1.0 - optimizer.beta2
+        return Rule(Formula.ADAM, divisor, rate, decay, optimizer.epsilon, 0.0, keep1, keep2)
+    formula = Formula.ROWWISE_ADAGRAD
+    if isinstance(optimizer, Adagrad):
+        formula, rate = Formula.ADAGRAD, rate / (1.0 + updates * optimizer.lr_decay)
+    return Rule(formula, divisor, rate, decay, optimizer.epsilon, optimizer.initial_accumulator_value)
+
+
+def updated(rule: Rule, values: Flat, gradients: Flat) -> Flat:
+    """The stored rows `values`, (n, width), after an update with `gradients`, (n, dim)."""
+    dim = gradients.shape[1]
+    weights, state = np.ascontiguousarray(values[:, :dim]), values[:, dim:]
+    with np.errstate(all="ignore"):
+        divisor, rate, decay, epsilon, initial, first, second = np.array(rule[1:], FLOAT)
+        if divisor != 1:
+            gradients = gradients / divisor
+        if decay != 0:
+            gradients = gradients + weights * decay
+        if rule.formula is Formula.SGD:
+            columns = [weights - gradients * rate, state]
+        elif rule.formula is Formula.ADAGRAD:
+            squares = state + gradients * gradients
+            columns = [weights - gradients / (np.sqrt(squares + initial) + epsilon) * rate, squares]
+        elif rule.formula is Formula.ROWWISE_ADAGRAD:
+            squares = state + _row_sums(gradients * gradients) / np.float32(dim)
+            columns = [weights - gradients * (rate / (np.sqrt(squares + initial) + epsilon)), squares]
+        elif rule.formula is Formula.ADAM:
+            mean = state[:, :dim] + (gradients - state[:, :dim]) * first
+            squares = state[:, dim:] + (gradients * gradients - state[:, dim:]) * second
+            columns = [weights - mean / (np.sqrt(squares) + epsilon) * rate, mean, squares]
+        else:
+            squares = state[:, :dim] + gradients * gradients
+            root, old_root, linear = np.sqrt(squares + initial), np.sqrt(state[:, :dim] + initial), state[:, dim:]
+            if rule.formula is Formula.FTRL_ANY_RATE:
+                # A weight that does not follow from z at this rate was computed at another rate. Deriving z from the
+                # weight again is the paper's sigma = 1 / eta(t) - 1 / eta(t - 1), without storing the old rate.
+                scale = (epsilon + old_root) / rate + second
+                moved = (weights != 0) & (linear != 0) & ((np.copysign(first, linear) - linear) / scale != weights)
+                linear = np.where(moved, -(weights * scale + np.copysign(first, weights)), linear)
+            linear = linear + (gradients - (root - old_root) / rate * weights)
+            weights = (np.copysign(first, linear) - linear) / ((epsilon + root) / rate + second)
+            weights[np.abs(linear) <= first] = 0.0
+            columns = [weights, squares, linear]
+        result = np.concatenate(columns, axis=1)
+        canonicalise(result.reshape(-1))
+    return result
+
+
+def pretrained(optimizer: RowOptimizer, weights: Flat) -> Flat:
+    """The rows to store for pretrained weights. FTRL gets the state that yields them, or it would discard them."""
+    if not isinstance(optimizer, Ftrl):
+        return weights
+    rate = optimizer.learning_rate if optimizer.learning_rate > _FTRL_RATE_MIN else 1.0
+    scale = (optimizer.beta + math.sqrt(optimizer.initial_accumulator_value)) / rate + optimizer.l2
+    linear = -(weights * scale + np.sign(weights) * optimizer.l1)
+    return np.concatenate([weights, np.zeros_like(weights), linear], axis=1, dtype=FLOAT)
+
+
+def _row_sums(squares: Flat) -> Flat:
+    """Shape (n, 1). `sum(axis=1)` would add in an order that depends on the memory layout."""
+    lanes = np.zeros((len(squares), _LANES), FLOAT)
+    for start in range(0, squares.shape[1], _LANES):
+        part = squares[:, start : start + _LANES]
+        lanes[:, : part.shape[1]] += part
+    while (half := lanes.shape[1] // 2) >= 1:
+        lanes = lanes[:, :half] + lanes[:, half:]
+    return lanes

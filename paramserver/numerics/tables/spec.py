@@ -1,0 +1,192 @@
+"""The description of a table, and how its keys are divided into buckets and parts.
+
+The top bits of a key's hash select its *bucket*. A data group stores a range of buckets, its *part*. The row limit
+applies to each bucket, so the rows that a table admits do not depend on the number of groups.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import numbers
+from collections.abc import Iterator
+from dataclasses import dataclass, field, fields, replace
+from functools import cached_property
+from typing import Any
+
+import xxhash
+
+from paramserver.common.errors import Problem
+from paramserver.common.listing import either
+from paramserver.common.names import name_problems
+from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, Ftrl, RowOptimizer, row_optimizer, slot_columns
+from paramserver.numerics.types import float32
+
+DIM_MAX = 16_384
+ROWS_MAX = 1 << 30
+"""Row numbers are 32-bit integers."""
+BUCKETS_MAX = 256
+BUCKET_ROWS_MIN = 16_384
+"""The default number of buckets leaves each at least this many rows, which keeps a bucket's headroom under 5%."""
+ADMIT_AFTER_MAX = 255
+"""Occurrences are counted in one byte."""
+EXPIRE_AFTER_MAX = 1 << 48
+SHIFT_MAX = 255
+SEED_MAX = (1 << 64) - 1
+COUNTERS_PER_BLOCK = 64
+"""The admission filter counts a key in one block of this many bytes."""
+
+
+@dataclass(frozen=True)
+class TableSpec:
+    """An immutable description of an embedding table. `paramserver.table` creates one and explains the fields."""
+
+    dim: int
+    optimizer: RowOptimizer
+    max_rows: int
+    admit_after: int = 1
+    expire_after_steps: int = 0
+    """0 if rows never expire."""
+    init_scale: float = float32(0.01)
+    seed: int | None = None
+    """None until the table has a name."""
+    buckets: int = 1
+    name: str = "unnamed"
+    shift: int = field(default=0, compare=False, repr=False)
+    """The part that stores the first bucket. The servers choose it, and it changes no result."""
+
+    def named(self, name: str) -> TableSpec:
+        """Return this spec for a table called `name`. Without a seed, the name determines one."""
+        derived = xxhash.xxh3_64_intdigest(name.encode(errors="replace"))
+        return replace(self, name=name, seed=derived if self.seed is None else self.seed)
+
+    def validate(self, where: str = "table") -> list[Problem]:
+        """Return the invalid fields, with `where` as the prefix of their names. It never raises."""
+        return [replace(problem, field=f"{where}.{problem.field}") for problem in self._problems()]
+
+    def _problems(self) -> Iterator[Problem]:
+        yield from name_problems("name", self.name)
+        for name, value, least, most in (
+            ("dim", self.dim, 1, DIM_MAX),
+            ("max_rows", self.max_rows, 1, ROWS_MAX),
+            ("admit_after", self.admit_after, 1, ADMIT_AFTER_MAX),
+            ("expire_after_steps", self.expire_after_steps, 0, EXPIRE_AFTER_MAX),
+            ("shift", self.shift, 0, SHIFT_MAX),
+            ("seed", 0 if self.seed is None else self.seed, 0, SEED_MAX),
+        ):
+            if type(value) is not int or not least <= value <= most:
+                yield Problem(name, f"an integer from {least} to {most:,}", repr(value))
+        if type(self.buckets) is not int or not 1 <= self.buckets <= BUCKETS_MAX or self.buckets.bit_count() != 1:
+            yield Problem("buckets", f"a power of two from 1 to {BUCKETS_MAX}", repr(self.buckets))
+        if type(self.init_scale) is not float or not 0.0 <= float32(self.init_scale) < math.inf:
+            yield Problem("init_scale", "a finite number >= 0", repr(self.init_scale))
+        if type(self.optimizer) in ROW_OPTIMIZERS.values():
+            yield from self.optimizer.validate()
+        else:
+            expected = f"{either(f'{kind}()' for kind in ROW_OPTIMIZERS)} of paramserver"
+            yield Problem("optimizer", expected, type(self.optimizer).__name__)
+
+    def to_json(self) -> str:
+        """Return the text that `from_json` reads. Equal specs give equal text."""
+        found = {one.name: getattr(self, one.name) for one in fields(self) if one.compare or self.shift}
+        found["optimizer"] = {"kind": self.optimizer.kind, **self.optimizer.numbers()}
+        return json.dumps(found, sort_keys=True, separators=(",", ":"))
+
+    @classmethod
+    def from_json(cls, text: str) -> TableSpec:
+        """Return the spec that `to_json` wrote.
+
+        Raises:
+            ValueError: The text does not describe a valid table.
+        """
+        try:
+            found = json.loads(text)
+            optimizer = dict(found.pop("optimizer"))
+            spec = cls(optimizer=row_optimizer(optimizer.pop("kind"), optimizer), **found)
+            problems = spec.validate()
+        except (AttributeError, KeyError, OverflowError, RecursionError, TypeError) as error:
+            raise ValueError(f"not the description of a table: {error}") from None
+        if problems:
+            raise ValueError("; ".join(map(str, problems)))
+        return spec
+
+    @cached_property
+    def width(self) -> int:
+        """The number of float32 values in a stored row: the weights, then the optimizer state."""
+        return max((columns.stop for columns in slot_columns(self.optimizer, self.dim).values()), default=self.dim)
+
+    @property
+    def counted(self) -> bool:
+        """Whether a key must occur several times before it gets a row."""
+        return self.admit_after > 1
+
+    @property
+    def has_revised_rules(self) -> bool:
+        """Whether the table uses FTRL, admission or expiry, whose rules differ between server versions."""
+        return self.counted or bool(self.expire_after_steps) or isinstance(self.optimizer, Ftrl)
+
+    @property
+    def filter_blocks(self) -> int:
+        """The number of blocks of the whole admission filter."""
+        return self.buckets * self.bucket_blocks
+
+    @cached_property
+    def bucket_rows(self) -> int:
+        """The row limit of each bucket: its share of `max_rows`, plus six standard deviations of that share."""
+        share = -(-self.max_rows // self.buckets)
+        return min(self.max_rows, share + 6 * math.isqrt(share) + 12)
+
+    @cached_property
+    def bucket_blocks(self) -> int:
+        """The number of blocks of the admission filter in each bucket."""
+        return max(self.bucket_rows // 8, 1024 // self.buckets) if self.counted else 0
+
+    def part(self, index: int, parts: int) -> range:
+        """Return the buckets of one of `parts` parts. The range is empty if there are too few buckets."""
+        index = (index - self.shift) % parts
+        return range(-(-self.buckets * index // parts), -(-self.buckets * (index + 1) // parts))
+
+    def first_hash(self, bucket: int) -> int:
+        """Return the lowest hash of a bucket, or 2**64 for the number of buckets."""
+        return (bucket << 64) // self.buckets
+
+    def memory_bytes(self, buckets: range | None = None) -> int:
+        """Return the memory that one replica needs for these buckets, or for the table, when they are full."""
+        # Hash, step of the last update and 1.5 index cells. With expiry, the free list and recent evictions.
+        row = 4 * self.width + 8 + 8 + 6 + (5 if self.expire_after_steps else 0)
+        bucket = self.bucket_rows * row + self.bucket_blocks * COUNTERS_PER_BLOCK
+        return bucket * (self.buckets if buckets is None else len(buckets))
+
+
+def described(
+    dim: int,
+    optimizer: RowOptimizer,
+    *,
+    max_rows: int,
+    admit_after: int = 1,
+    expire_after_steps: int | None = None,
+    init_scale: float = 0.01,
+    seed: int | None = None,
+    buckets: int | None = None,
+) -> TableSpec:
+    """The spec for the arguments of `paramserver.table`, not yet validated."""
+    max_rows = _integer(max_rows)
+    if buckets is None:
+        buckets = default_buckets(max_rows) if type(max_rows) is int else 1
+    if isinstance(init_scale, numbers.Real) and not isinstance(init_scale, bool):
+        init_scale = float32(float(init_scale))
+    expiry = 0 if expire_after_steps is None else _integer(expire_after_steps)
+    return TableSpec(
+        _integer(dim), optimizer, max_rows, _integer(admit_after), expiry, init_scale, _integer(seed), _integer(buckets)
+    )
+
+
+def default_buckets(max_rows: int) -> int:
+    """The largest power of two that leaves each bucket `BUCKET_ROWS_MIN` rows."""
+    return 1 << (min(max(max_rows // BUCKET_ROWS_MIN, 1), BUCKETS_MAX).bit_length() - 1)
+
+
+def _integer(value: Any) -> Any:
+    """Accept NumPy integers and floats such as 1e7. Validation reports everything else."""
+    whole = isinstance(value, numbers.Integral) or (isinstance(value, float) and value.is_integer())
+    return int(value) if whole and not isinstance(value, bool) else value
