@@ -38,7 +38,7 @@ $(STAMP) $(PEERS_STAMP) $(TORCHFT_STAMP) $(JAX_STAMP) $(GPU_STAMP) $(TORCH_STAMP
 # pip would spend half its time compiling modules that nothing imports. The import compiles what servers and workers need.
 $(STAMP): pyproject.toml
 	@tools/venv.sh $(PYTHON) .venv pyproject.toml --no-compile -e '.[dev]'
-	@$(BIN)/python -c 'import paramserver.server.process, paramserver.worker.reference.train, numpy.random, rich.live'
+	@$(BIN)/python -c 'import paramserver.server.process, paramserver.worker.bundled.training.train, numpy.random, rich.live'
 
 $(PROTOC_STAMP): tools/protoc-requirements.txt
 	@tools/venv.sh $(PYTHON) .venv-protoc tools/protoc-requirements.txt --no-compile -r tools/protoc-requirements.txt

@@ -33,8 +33,8 @@ from benchmarks.common import machine, results
 from benchmarks.common.targets import Target
 from paramserver.lab.cluster import Cluster
 from paramserver.wire.frames import PushKind
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.retry import Budget
+from paramserver.worker.types.tensors import Tensors
 
 TARGET = Target("client_overhead", "public API over the bare path, 16 MB", 1.15, None, less=True)
 TENSORS = 32

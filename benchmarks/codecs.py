@@ -25,8 +25,8 @@ from benchmarks.common import machine, results
 from paramserver.numerics.codecs import floats
 from paramserver.numerics.gradient_codecs import PushCodec, encode, payload_bytes, received
 from paramserver.numerics.types import Codec, GradientCodec
-from paramserver.worker.data import digits
-from paramserver.worker.reference.mlp import Mlp
+from paramserver.worker.bundled.data import digits
+from paramserver.worker.bundled.training.mlp import Mlp
 
 WORKERS = 4
 BATCH = 16

@@ -29,13 +29,13 @@ from benchmarks.common import machine, results
 from paramserver.common.allocator import keep_memory
 from paramserver.lab.simulation.reference import Block
 from paramserver.model.layout import Layout
-from paramserver.worker.data.augment import USUAL, Augmentation, parse_augmentation
-from paramserver.worker.data.batches import Batches
-from paramserver.worker.data.dataset import Dataset, Images, dataset
-from paramserver.worker.reference.cnn import Cnn
-from paramserver.worker.reference.config import TrainConfig, parse_optimizer
-from paramserver.worker.reference.mixed import Mixed
-from paramserver.worker.reference.network import NETWORKS, Network, build
+from paramserver.worker.bundled.data.augment import USUAL, Augmentation, parse_augmentation
+from paramserver.worker.bundled.data.batches import Batches
+from paramserver.worker.bundled.data.dataset import Dataset, Images, dataset
+from paramserver.worker.bundled.training.cnn import Cnn
+from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer
+from paramserver.worker.bundled.training.mixed import Mixed
+from paramserver.worker.bundled.training.network import NETWORKS, Network, build
 
 ONE_THREAD = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 REPEATS = 30

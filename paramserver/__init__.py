@@ -50,8 +50,8 @@ if TYPE_CHECKING:
         rounds,
         ssp,
     )
-    from paramserver.worker.data.columns import read_columns
-    from paramserver.worker.table_spec import table
+    from paramserver.worker.bundled.data.columns import read_columns
+    from paramserver.worker.types.table_spec import table
 
 _HOMES = {
     # Empty: a module of that name.
@@ -98,14 +98,14 @@ _HOMES = {
     "lightning": "",
     "load_weights": "paramserver.worker",
     "momentum": "paramserver.numerics.optimizers",
-    "read_columns": "paramserver.worker.data.columns",
+    "read_columns": "paramserver.worker.bundled.data.columns",
     "replay": "paramserver.worker",
     "rmsprop": "paramserver.numerics.optimizers",
     "rounds": "paramserver.worker",
     "ssp": "paramserver.worker",
     "rowwise_adagrad": "paramserver.numerics.tables.optimizers",
     "sgd": "paramserver.numerics.optimizers",
-    "table": "paramserver.worker.table_spec",
+    "table": "paramserver.worker.types.table_spec",
     "torch": "",
     "transformers": "",
     "vllm": "",

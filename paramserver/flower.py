@@ -1,7 +1,7 @@
 """Flower: `Durable` makes a strategy survive the loss of its ServerApp. It needs the extra `flower`."""
 
 try:
-    from paramserver.worker.flower.durable import Durable as Durable
+    from paramserver.worker.adapters.flower.durable import Durable as Durable
 except ModuleNotFoundError as error:
     if error.name != "flwr":
         raise

@@ -1,8 +1,8 @@
 """Keras 3: `DiLoCo` is a callback of `fit`. It needs the extra `keras` and one of Keras's backends."""
 
 try:
-    from paramserver.worker.keras import DiLoCo as DiLoCo
-    from paramserver.worker.keras import set_weights as set_weights
+    from paramserver.worker.adapters.keras import DiLoCo as DiLoCo
+    from paramserver.worker.adapters.keras import set_weights as set_weights
 except ModuleNotFoundError as error:
     if error.name != "keras":
         raise

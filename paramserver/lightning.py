@@ -1,7 +1,7 @@
 """`ParamServerStrategy` for Lightning's `Trainer`; needs `pip install 'paramserver[lightning]'`."""
 
 try:
-    from paramserver.worker.lightning.strategy import ParamServerStrategy as ParamServerStrategy
+    from paramserver.worker.adapters.lightning.strategy import ParamServerStrategy as ParamServerStrategy
 except ModuleNotFoundError as error:
     if error.name not in ("lightning", "torch"):
         raise

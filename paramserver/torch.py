@@ -2,11 +2,11 @@
 `pip install 'paramserver[torch]'`."""
 
 try:
-    from paramserver.worker.diloco import DiLoCo as DiLoCo
-    from paramserver.worker.pytorch.embeddings import Embedding as Embedding
-    from paramserver.worker.pytorch.embeddings import EmbeddingBag as EmbeddingBag
-    from paramserver.worker.pytorch.embeddings import attach_tables as attach_tables
-    from paramserver.worker.torch import DistributedOptimizer as DistributedOptimizer
+    from paramserver.worker.adapters.pytorch.diloco import DiLoCo as DiLoCo
+    from paramserver.worker.adapters.pytorch.embeddings import Embedding as Embedding
+    from paramserver.worker.adapters.pytorch.embeddings import EmbeddingBag as EmbeddingBag
+    from paramserver.worker.adapters.pytorch.embeddings import attach_tables as attach_tables
+    from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer as DistributedOptimizer
 except ModuleNotFoundError as error:
     if error.name != "torch":
         raise

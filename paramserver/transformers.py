@@ -2,9 +2,9 @@
 subclasses; needs `pip install 'paramserver[transformers]'`."""
 
 try:
-    from paramserver.worker.transformers.arguments import TrainingArguments as TrainingArguments
-    from paramserver.worker.transformers.subclasses import fault_tolerant as fault_tolerant
-    from paramserver.worker.transformers.trainer import Trainer as Trainer
+    from paramserver.worker.adapters.transformers.arguments import TrainingArguments as TrainingArguments
+    from paramserver.worker.adapters.transformers.subclasses import fault_tolerant as fault_tolerant
+    from paramserver.worker.adapters.transformers.trainer import Trainer as Trainer
 except ModuleNotFoundError as error:
     if error.name not in ("accelerate", "torch", "transformers"):
         raise

@@ -21,7 +21,7 @@ def register() -> None:
     try:
         from vllm.distributed.weight_transfer import WeightTransferEngineFactory
 
-        WeightTransferEngineFactory.register_engine(BACKEND, "paramserver.worker.vllm", "Engine")
+        WeightTransferEngineFactory.register_engine(BACKEND, "paramserver.worker.adapters.vllm", "Engine")
     except Exception as error:  # already registered, or a vLLM without this interface, which must still start
         logging.getLogger("paramserver").debug("the vLLM backend was not registered: %r", error)
 

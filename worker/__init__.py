@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from paramserver.worker import errors
-    from paramserver.worker.client import Client, connect
-    from paramserver.worker.consistency import LINEARIZABLE, bounded
+    from paramserver.worker.api.client import Client, connect
+    from paramserver.worker.api.link import Link
+    from paramserver.worker.api.locks import Lock
+    from paramserver.worker.api.model import Model
+    from paramserver.worker.api.model_steps import Handover
+    from paramserver.worker.api.model_tables import Table, TableRows, Tables
+    from paramserver.worker.api.replaying import replay
+    from paramserver.worker.concurrency.futures import Future
     from paramserver.worker.device.scaling import LossScale
-    from paramserver.worker.futures import Future
-    from paramserver.worker.link import Link
-    from paramserver.worker.locks import Lock
-    from paramserver.worker.model import Model
-    from paramserver.worker.model_steps import Handover
-    from paramserver.worker.model_tables import Table, TableRows, Tables
     from paramserver.worker.publish.export import load_weights
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
     from paramserver.worker.publish.table_readers import TableCopy, TableReader, TableReaders
-    from paramserver.worker.replaying import replay
-    from paramserver.worker.spec import Spec, asp, bsp, rounds, ssp
-    from paramserver.worker.tensors import Contributed, Pushed, Tensors
+    from paramserver.worker.types.consistency import LINEARIZABLE, bounded
+    from paramserver.worker.types.spec import Spec, asp, bsp, rounds, ssp
+    from paramserver.worker.types.tensors import Contributed, Pushed, Tensors
 
 # Read when grpc is imported, which something in this package does first. With it, gRPC's handlers run in every process
 # that is forked from one that trains, such as the workers of a torch DataLoader, and these hang or crash. A client
@@ -33,36 +33,36 @@ if TYPE_CHECKING:
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 _HOMES = {
-    "connect": "paramserver.worker.client",
-    "Client": "paramserver.worker.client",
-    "LINEARIZABLE": "paramserver.worker.consistency",
-    "bounded": "paramserver.worker.consistency",
-    "Future": "paramserver.worker.futures",
-    "Handover": "paramserver.worker.model_steps",
-    "Link": "paramserver.worker.link",
-    "Lock": "paramserver.worker.locks",
+    "connect": "paramserver.worker.api.client",
+    "Client": "paramserver.worker.api.client",
+    "LINEARIZABLE": "paramserver.worker.types.consistency",
+    "bounded": "paramserver.worker.types.consistency",
+    "Future": "paramserver.worker.concurrency.futures",
+    "Handover": "paramserver.worker.api.model_steps",
+    "Link": "paramserver.worker.api.link",
+    "Lock": "paramserver.worker.api.locks",
     "LossScale": "paramserver.worker.device.scaling",
-    "Model": "paramserver.worker.model",
+    "Model": "paramserver.worker.api.model",
     "Published": "paramserver.worker.publish.publisher",
     "Publisher": "paramserver.worker.publish.publisher",
-    "Pushed": "paramserver.worker.tensors",
-    "Spec": "paramserver.worker.spec",
+    "Pushed": "paramserver.worker.types.tensors",
+    "Spec": "paramserver.worker.types.spec",
     "Subscriber": "paramserver.worker.publish.subscriber",
-    "Table": "paramserver.worker.model_tables",
+    "Table": "paramserver.worker.api.model_tables",
     "TableCopy": "paramserver.worker.publish.table_readers",
     "TableReader": "paramserver.worker.publish.table_readers",
     "TableReaders": "paramserver.worker.publish.table_readers",
-    "TableRows": "paramserver.worker.model_tables",
-    "Tables": "paramserver.worker.model_tables",
-    "Tensors": "paramserver.worker.tensors",
+    "TableRows": "paramserver.worker.api.model_tables",
+    "Tables": "paramserver.worker.api.model_tables",
+    "Tensors": "paramserver.worker.types.tensors",
     "Weights": "paramserver.worker.publish.subscriber",
-    "asp": "paramserver.worker.spec",
-    "bsp": "paramserver.worker.spec",
+    "asp": "paramserver.worker.types.spec",
+    "bsp": "paramserver.worker.types.spec",
     "load_weights": "paramserver.worker.publish.export",
-    "replay": "paramserver.worker.replaying",
-    "rounds": "paramserver.worker.spec",
-    "ssp": "paramserver.worker.spec",
-    "Contributed": "paramserver.worker.tensors",
+    "replay": "paramserver.worker.api.replaying",
+    "rounds": "paramserver.worker.types.spec",
+    "ssp": "paramserver.worker.types.spec",
+    "Contributed": "paramserver.worker.types.tensors",
 }
 
 __all__ = [

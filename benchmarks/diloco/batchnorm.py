@@ -12,7 +12,7 @@ from benchmarks.diloco.events import Event, told
 from benchmarks.diloco.size import Size
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.processes import Child
-from paramserver.worker.data import digits
+from paramserver.worker.bundled.data import digits
 
 WORKERS, LOCAL_STEPS = 2, 20
 OUTERS = ("nesterov", "average")

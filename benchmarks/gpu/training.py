@@ -18,9 +18,9 @@ import numpy as np
 from paramserver.lab.cluster import Cluster
 from paramserver.numerics.optimizers import adam
 from paramserver.worker import device as devices
-from paramserver.worker.client import Client, connect
-from paramserver.worker.link import Link
-from paramserver.worker.reference.cnn import Cnn
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.link import Link
+from paramserver.worker.bundled.training.cnn import Cnn
 
 Servers: TypeAlias = Callable[[], AbstractContextManager[Client]]
 SIDE, CLASSES = 28, 10

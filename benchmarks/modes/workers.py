@@ -15,8 +15,8 @@ from multiprocessing.synchronize import Barrier
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster
-from paramserver.worker.reference.config import TrainConfig
-from paramserver.worker.reference.evaluate import evaluate
+from paramserver.worker.bundled.training.config import TrainConfig
+from paramserver.worker.bundled.training.evaluate import evaluate
 
 WORKERS, BATCH, SLOWDOWN = 4, 64, 5
 MODES = {"BSP": paramserver.bsp(), "ASP": paramserver.asp(), "SSP(3)": paramserver.ssp(3)}

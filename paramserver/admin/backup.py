@@ -44,11 +44,11 @@ from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.numerics.types import FLOAT
 from paramserver.wire.block_runs import blocks_in
+from paramserver.worker.api.client import Client
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.save import needed_rates
-from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
 from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, RankTaken

@@ -18,8 +18,8 @@ from paramserver.admin.backup_folder import BackupError, Progress, StoredToken
 from paramserver.model.spec import Mode
 from paramserver.model.versions import needed_together
 from paramserver.numerics.optimizers import Replace
+from paramserver.worker.api.client import Client
 from paramserver.worker.checkpoint.save import SMALLEST_LEASE_MS, Saved
-from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description, PinGrant, PublishedVersion, published_of, rates_of
 from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import NotFound, ParameterServerError

@@ -26,7 +26,7 @@ from paramserver.cli.codes import CommandError
 from paramserver.cli.lock_keeper import POLL_S, send
 
 if TYPE_CHECKING:
-    from paramserver.worker.locks import Lock
+    from paramserver.worker.api.locks import Lock
 
 TERMINATE_AT = 0.25
 """The command gets SIGTERM when this part of the lease is left, and SIGKILL at its end."""

@@ -20,7 +20,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
     from paramserver.wire.table_usage import TableUsage
-    from paramserver.worker.client import Client
+    from paramserver.worker.api.client import Client
     from paramserver.worker.cluster.catalogue import Description, ModelSummary, Round
 
 SOME = "--servers 127.0.0.1:7101"
@@ -80,7 +80,7 @@ def say_if_missing(client: Client, name: str) -> None:
     refused may not."""
     from paramserver.model.spec import Mode
     from paramserver.worker.errors import DeadlineExceeded, NotFound, Unavailable
-    from paramserver.worker.spec import check_name
+    from paramserver.worker.types.spec import check_name
 
     check_name("name", name)
     try:

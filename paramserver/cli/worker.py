@@ -22,11 +22,11 @@ from paramserver.cli.show import Facts, Screen, screen
 from paramserver.cli.text import escape, listing
 
 if TYPE_CHECKING:
+    from paramserver.worker.bundled.training.config import TrainConfig
+    from paramserver.worker.bundled.training.evaluate import Evaluation
+    from paramserver.worker.bundled.training.events import Event
+    from paramserver.worker.bundled.training.train import TrainResult
     from paramserver.worker.errors import ParameterServerError
-    from paramserver.worker.reference.config import TrainConfig
-    from paramserver.worker.reference.evaluate import Evaluation
-    from paramserver.worker.reference.events import Event
-    from paramserver.worker.reference.train import TrainResult
 
 DESCRIPTION = """\
 Train a small image classifier as one rank of a data-parallel run. By default, each step waits for every rank. If the
@@ -109,8 +109,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "worker")
 
     from paramserver.logs import log_to_stderr
+    from paramserver.worker.bundled.training.train import train
     from paramserver.worker.errors import ParameterServerError
-    from paramserver.worker.reference.train import train
 
     log_to_stderr()
     record = Recorder(_path(values["record"]))
@@ -132,9 +132,9 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
     """Adds to `problems` what is wrong with the flags together."""
     from paramserver.model.spec import RANKS_DEFAULT, codec_named, gradient_codec_named
     from paramserver.numerics.optimizers import OPTIMIZERS
-    from paramserver.worker.data import digits
-    from paramserver.worker.data.augment import USUAL, parse_augmentation
-    from paramserver.worker.reference.config import TrainConfig, parse_optimizer
+    from paramserver.worker.bundled.data import digits
+    from paramserver.worker.bundled.data.augment import USUAL, parse_augmentation
+    from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer
 
     network = values["model"]
     optimizer, augmentation = parse_optimizer("adam", network), USUAL
@@ -277,8 +277,8 @@ class Teller:
         self._waiting = ""
 
     def __call__(self, event: Event) -> None:
-        from paramserver.worker.model_steps import finished
-        from paramserver.worker.reference import events
+        from paramserver.worker.api.model_steps import finished
+        from paramserver.worker.bundled.training import events
 
         self._write(event)
         match event:
@@ -327,7 +327,7 @@ class Teller:
             self._shown.update(self.facts())
 
     def _write(self, event: Event) -> None:
-        from paramserver.worker.reference import events
+        from paramserver.worker.bundled.training import events
 
         match event:
             case events.Started():

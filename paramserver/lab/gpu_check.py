@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import torch
 
 from paramserver.lab.cluster import Cluster
+from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
 from paramserver.worker.errors import ParameterServerError
-from paramserver.worker.torch import DistributedOptimizer
 
 STEPS = 4
 LAYERS, WIDTH = 5, 1024

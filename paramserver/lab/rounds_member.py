@@ -19,8 +19,8 @@ import numpy as np
 
 import paramserver
 from paramserver.model.spec import RANKS_DEFAULT
-from paramserver.worker.reference.config import TrainConfig
-from paramserver.worker.reference.evaluate import Evaluation, evaluate
+from paramserver.worker.bundled.training.config import TrainConfig
+from paramserver.worker.bundled.training.evaluate import Evaluation, evaluate
 
 MODEL = "digits-in-rounds"
 LOCAL_STEPS = 50

@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 
 from paramserver.serving.predictors import Predict, arrays
-from paramserver.worker.data import sources
+from paramserver.worker.bundled.data import sources
+from paramserver.worker.bundled.training.evaluate import IMAGES_AT_ONCE
+from paramserver.worker.bundled.training.layers import Array
+from paramserver.worker.bundled.training.network import Network, build
 from paramserver.worker.publish.subscriber import Weights
-from paramserver.worker.reference.evaluate import IMAGES_AT_ONCE
-from paramserver.worker.reference.layers import Array
-from paramserver.worker.reference.network import Network, build
 
 
 class Bundled:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 
 from paramserver.serving.replica import Replicas
-from paramserver.worker.client import Client
+from paramserver.worker.api.client import Client
 from paramserver.worker.errors import DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.publish.subscriber import Subscriber
 

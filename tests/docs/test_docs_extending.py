@@ -41,7 +41,7 @@ def test_an_optimizer_is_named_in_its_file_and_in_the_list(kind: str) -> None:
     the simulator, whose seeds must keep drawing from one list, and tables, which have their own row optimizers."""
     command = ("git", "grep", "-liw", kind, "--", "*.py", "*.proto", ":!tests", ":!benchmarks", ":!examples")
     command += tuple(f":!{path}" for path in ("*torch*", "*transformers*", "*lightning*", "*lab/simulation/*"))
-    command += (":!worker/optax_chain.py",)
+    command += (":!worker/adapters/jax/optax_chain.py",)
     command += tuple(f":!{path}" for path in ("*table*", "*/rows/*", "*/known_answers.py", "*/click_worker.py"))
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     folder = "paramserver/wire/optimizers"

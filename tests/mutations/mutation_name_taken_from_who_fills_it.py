@@ -2,8 +2,8 @@
 
 import pytest
 
+from paramserver.worker.api.model_creation import ModelCreator
 from paramserver.worker.cluster.catalogue import Description
-from paramserver.worker.model_creation import ModelCreator
 
 NAME = "name_taken_from_who_fills_it"
 HAZARD = "41: first half, a name changes hands while the model before is still written to"

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker.model_pull import Pulls
-from paramserver.worker.tensors import Tensors
+from paramserver.worker.api.model_pull import Pulls
+from paramserver.worker.types.tensors import Tensors
 
 NAME = "out_filled_as_it_comes"
 HAZARD = "37: second half, a pull that ends early leaves half of one version and half of the next"

@@ -3,8 +3,8 @@
 import pytest
 
 from paramserver.worker.cluster.rank_lease import RankLease
-from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.push.asynchronous import AsyncEngine
+from paramserver.worker.types.consistency import LINEARIZABLE
 
 NAME = "rank_resumes_at_highest_clock"
 HAZARD = "39: one sequence number for all blocks hides half a push (Y2)"

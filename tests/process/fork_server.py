@@ -18,7 +18,7 @@ import sys
 from typing import Any
 
 IMPORTS = (
-    "paramserver.worker.reference.train",  # first, as it configures gRPC
+    "paramserver.worker.bundled.training.train",  # first, as it configures gRPC
     "paramserver.server.process",
     "paramserver.cli.entry",
     "paramserver.cli.server",

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import paramserver
-from paramserver.worker.link import Link
+from paramserver.worker.api.link import Link
 
 POLL_S = 0.01
 

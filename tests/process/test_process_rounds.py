@@ -23,7 +23,7 @@ from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
 from paramserver.wire.frames import PushKind
 from paramserver.worker.push.stream import GroupPusher
-from paramserver.worker.tensors import Tensors
+from paramserver.worker.types.tensors import Tensors
 from tests.process.raw_client import LONG_LEASE
 from tests.process.small import SMALL
 

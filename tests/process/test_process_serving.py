@@ -22,8 +22,8 @@ from paramserver.cli import codes, entry
 from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.lab.ports import ReservedPorts
 from paramserver.lab.processes import Child
-from paramserver.worker.data import digits
-from paramserver.worker.reference.mlp import Mlp
+from paramserver.worker.bundled.data import digits
+from paramserver.worker.bundled.training.mlp import Mlp
 from tests.process.small import SMALL
 
 MODULE = """

@@ -11,7 +11,7 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.processes import Child
-from paramserver.worker.model import steps_of
+from paramserver.worker.api.model import steps_of
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.transport.this_host import on_this_host
 from tests.process.small import SMALL
@@ -79,7 +79,7 @@ def test_a_local_update_follows_a_changed_learning_rate_without_parameter_groups
 
 def test_weights_from_a_follower_on_this_host_are_those_of_the_leader(cluster, monkeypatch):
     monkeypatch.setattr(Engine, "nearby_bytes_min", 0)
-    monkeypatch.setattr("paramserver.worker.client.on_this_host", lambda addresses: frozenset([*addresses][:1]))
+    monkeypatch.setattr("paramserver.worker.api.client.on_this_host", lambda addresses: frozenset([*addresses][:1]))
     groups, fetch = set(), Engine._fetch_nearby
     monkeypatch.setattr(Engine, "_fetch_nearby", lambda self, *given: groups.add(given[1]) or fetch(self, *given))
     with paramserver.connect(cluster.endpoints, timeout=100) as client:

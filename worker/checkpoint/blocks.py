@@ -30,10 +30,10 @@ from paramserver.worker.checkpoint.contents import Unfinished, initial_scalars
 from paramserver.worker.checkpoint.file_flat import AnyFlat, FlatSpool, is_large
 from paramserver.worker.checkpoint.tables import SavedTable, spooled
 from paramserver.worker.cluster.rank_values import RankValues
-from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import PulledBlock, Puller, Want
 from paramserver.worker.tables.pages import PageReader
+from paramserver.worker.types.consistency import LINEARIZABLE
 
 Pages: TypeAlias = Callable[..., AsyncIterator[Page]]
 """Reads the pages of one table at the pinned step. It takes `since=`, as `PageReader.pages` does."""

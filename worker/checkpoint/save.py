@@ -30,9 +30,9 @@ from paramserver.worker.concurrency.tasks import beside, first_of
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller
 from paramserver.worker.pull.replicas import Replicas
-from paramserver.worker.spec import check_trained
 from paramserver.worker.tables.pages import PageReader
 from paramserver.worker.transport.network import Network
+from paramserver.worker.types.spec import check_trained
 
 P = TypeVar("P", bound=Puller)
 

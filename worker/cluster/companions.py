@@ -11,7 +11,7 @@ from paramserver.model.spec import SMALL_MODEL_BYTES, Mode, NonFinite, Reduction
 from paramserver.numerics.optimizers import Replace
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary
 from paramserver.worker.errors import NotFound
-from paramserver.worker.spec import Spec
+from paramserver.worker.types.spec import Spec
 
 TENSOR = "bytes"
 """The only tensor of a store."""

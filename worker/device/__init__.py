@@ -2,7 +2,7 @@
 
 `get("auto")` takes CuPy where it computes on a GPU, NumPy otherwise. Model code is written against
 `Device.xp`; host memory is NumPy. CuPy is imported only when it is asked for, or given. Must not know: servers, and
-handles of models, which `worker/link.py` ties to a device.
+handles of models, which `worker/api/link.py` ties to a device.
 """
 
 from __future__ import annotations

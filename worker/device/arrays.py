@@ -25,7 +25,7 @@ from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
 if TYPE_CHECKING:
     from paramserver.worker.device.spread import Spread
-    from paramserver.worker.tensors import Tensors
+    from paramserver.worker.types.tensors import Tensors
 
 ON_HOST = frozenset({1, 3, 11, 13})
 """DLPack's kDLCPU, kDLCUDAHost, kDLROCMHost, kDLCUDAManaged: memory that the processor reads."""

@@ -15,7 +15,7 @@ from paramserver.numerics.codecs import Codec, Encoded
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.device.backend import Array, Backend
 from paramserver.worker.errors import FailedPrecondition
-from paramserver.worker.tensors import NO_VERSION, StagedWeights
+from paramserver.worker.types.tensors import NO_VERSION, StagedWeights
 
 PIECE_ELEMENTS = 1 << 20
 """Size of a piece: while one is decoded the next is copied."""

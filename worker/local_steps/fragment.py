@@ -12,10 +12,10 @@ import numpy as np
 
 from paramserver.model.spec import ModelSpec, NonFinite
 from paramserver.worker import errors
-from paramserver.worker.futures import Future
+from paramserver.worker.api.model import Model, components
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.local_steps.replica import Values
-from paramserver.worker.model import Model, components
-from paramserver.worker.tensors import Array, Contributed
+from paramserver.worker.types.tensors import Array, Contributed
 
 EXCHANGE_S_MAX = 86_400.0
 """The longest that an exchange may take. After that the local step raises DeadlineExceeded."""

@@ -19,10 +19,10 @@ from paramserver.common.listing import listed
 from paramserver.model.runs import FROZEN_PREFIX
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec
-from paramserver.worker.client import Client
+from paramserver.worker.api.client import Client
+from paramserver.worker.api.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 from paramserver.worker.local_steps.replica import Entry, Replica, Role
-from paramserver.worker.model import Model
 
 log = logging.getLogger("paramserver.diloco")
 

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import numpy.typing as npt
 
 from paramserver.worker.shares.share import Share
-from paramserver.worker.tensors import Array
+from paramserver.worker.types.tensors import Array
 
 
 class Role(Enum):

@@ -21,22 +21,22 @@ from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
 from paramserver.model.runs import fragment_name
 from paramserver.model.spec import ModelSpec, TensorSpec
-from paramserver.worker.arguments import given_fields
-from paramserver.worker.client import Client, connect
+from paramserver.worker.api.arguments import given_fields
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.group import Group
+from paramserver.worker.api.model import Model
+from paramserver.worker.api.run_identity import RunIdentity
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.group import Group
 from paramserver.worker.local_steps import opening
 from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
 from paramserver.worker.local_steps.replica import Divisible, Replica, Role
 from paramserver.worker.local_steps.settings import Settings
 from paramserver.worker.local_steps.shared_fragment import SharedFragment
-from paramserver.worker.model import Model
-from paramserver.worker.run_identity import RunIdentity
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.initial import with_values
 from paramserver.worker.shares.share import Share
-from paramserver.worker.spec import rounds
-from paramserver.worker.tensors import Array
+from paramserver.worker.types.spec import rounds
+from paramserver.worker.types.tensors import Array
 
 PATIENCE_S = 5.0
 """How long local steps wait for an exchange in addition to the grace period, before they continue alongside it."""

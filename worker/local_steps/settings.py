@@ -9,7 +9,7 @@ from typing import Any
 from paramserver.model.spec import WEIGHT_MAX
 from paramserver.numerics.optimizers import EXPECTED, OptimizerSpec, momentum
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.spec import check_name, rounds
+from paramserver.worker.types.spec import check_name, rounds
 
 LATE = ("drop", "carry")
 USUAL_OUTER = momentum(0.7, 0.9, nesterov=True)

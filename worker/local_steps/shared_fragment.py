@@ -11,14 +11,14 @@ from typing import Any
 
 from paramserver.model.spec import ModelSpec
 from paramserver.worker import errors
+from paramserver.worker.api.model import Model
 from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
 from paramserver.worker.local_steps.replica import Divisible
 from paramserver.worker.local_steps.settings import Settings
-from paramserver.worker.model import Model
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.rounds import SharedRounds
-from paramserver.worker.tensors import Array
+from paramserver.worker.types.tensors import Array
 
 
 class SharedFragment(Fragment):

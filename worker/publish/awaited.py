@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from paramserver.model.spec import NonFinite
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
+from paramserver.worker.concurrency.futures import Future, settled
 from paramserver.worker.errors import Cancelled, DeadlineExceeded, NotFound, ParameterServerError, Unavailable
-from paramserver.worker.futures import Future, settled
 from paramserver.worker.publish import publisher as blocking
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published
 from paramserver.worker.publish.subscriber import NOTHING, Waiting, Weights
 from paramserver.worker.publish.subscriber import Subscriber as BlockingSubscriber
 
 if TYPE_CHECKING:
-    from paramserver.worker.aio import Client
+    from paramserver.worker.api.aio import Client
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from paramserver.worker.push.initial_values import Aside
 from paramserver.worker.transport.network import Network
 
 if TYPE_CHECKING:
-    from paramserver.worker.client import Client
+    from paramserver.worker.api.client import Client
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,19 +16,19 @@ from typing import TYPE_CHECKING, Any
 from paramserver.common.names import NAME_CHARACTERS_MAX
 from paramserver.model.spec import NonFinite
 from paramserver.model.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_published
-from paramserver.worker.arguments import check_version
+from paramserver.worker.api.arguments import check_version
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import Closed, InvalidArgument
-from paramserver.worker.futures import Future
 from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.contents import Contents, checked, checked_dtype, packed
 from paramserver.worker.publish.parts import PartPublishing
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published, Publishing
 from paramserver.worker.publish.sharded import gathered, group_for
-from paramserver.worker.spec import check_name
+from paramserver.worker.types.spec import check_name
 
 if TYPE_CHECKING:
-    from paramserver.worker.client import Client
+    from paramserver.worker.api.client import Client
 
 __all__ = ["Published", "Publisher"]
 

@@ -20,6 +20,7 @@ from paramserver.model.spec import BLOCK_BYTES_MIN, ModelSpec
 from paramserver.model.versions import DELTA, NEXT, SEPARATOR, rests_on, whole_name
 from paramserver.numerics.types import Flat
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.api.model_creation import ModelCreator
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.concurrency.tasks import all_of, beside
@@ -31,7 +32,6 @@ from paramserver.worker.errors import (
     RankTaken,
     SpecMismatch,
 )
-from paramserver.worker.model_creation import ModelCreator
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.contents import Packed
 from paramserver.worker.publish.deltas import WORTH, Changes

@@ -6,15 +6,15 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+from paramserver.worker.api.group import Group
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.group import Group
 
 
 def group_for(process_group: Any) -> Group:
     """Raises InvalidArgument."""
     if process_group is None:
         return Group()
-    from paramserver.worker.pytorch.process_group import group_of
+    from paramserver.worker.adapters.pytorch.process_group import group_of
 
     return group_of({}, (), process_group)
 
@@ -23,7 +23,7 @@ def gathered(weights: Mapping[str, Any], group: Group) -> Mapping[str, Any]:
     """In the first process, the weights with each DTensor complete in host memory. Raises InvalidArgument."""
     if "torch.distributed.tensor" not in sys.modules or not isinstance(weights, Mapping):
         return weights
-    from paramserver.worker.pytorch.process_group import TorchGroup, check_supported, is_sharded
+    from paramserver.worker.adapters.pytorch.process_group import TorchGroup, check_supported, is_sharded
 
     # Looking at the values of another kind of mapping could read them from a file.
     sharded = {name: one for name, one in weights.items() if is_sharded(one)} if isinstance(weights, dict) else {}

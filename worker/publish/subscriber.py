@@ -27,11 +27,11 @@ from paramserver.model.runs import names_of
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.model.versions import PARTS, SEPARATOR, may_be_published, part_name, rests_on
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.arguments import check_version
+from paramserver.worker.api.arguments import check_version
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.runs import fragments_of, models_behind
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.tasks import all_of, beside
-from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import (
     Cancelled,
     DeadlineExceeded,
@@ -43,7 +43,6 @@ from paramserver.worker.errors import (
     ProtocolError,
     Unavailable,
 )
-from paramserver.worker.futures import Future
 from paramserver.worker.publish.connection import Connection, connection_of
 from paramserver.worker.publish.contents import Contents, Fingerprint, packed, written
 from paramserver.worker.publish.deltas import WORTH, Delta
@@ -53,13 +52,14 @@ from paramserver.worker.publish.table_readers import TableReader
 from paramserver.worker.publish.weights import Weights
 from paramserver.worker.pull.puller import Puller, Want
 from paramserver.worker.push.gradients import Norms
-from paramserver.worker.spec import check_name, check_no_tables
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
+from paramserver.worker.types.consistency import LINEARIZABLE
+from paramserver.worker.types.spec import check_name, check_no_tables
 
 if TYPE_CHECKING:
-    from paramserver.worker.client import Client
-    from paramserver.worker.model import Model
-    from paramserver.worker.tensors import Tensors
+    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.model import Model
+    from paramserver.worker.types.tensors import Tensors
 
 __all__ = ["Subscriber", "Weights"]
 

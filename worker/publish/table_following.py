@@ -20,16 +20,16 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat
 from paramserver.worker.checkpoint.blocks import Pages
 from paramserver.worker.checkpoint.save import Saver
-from paramserver.worker.consistency import LINEARIZABLE
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import Closed, Gone, InvalidArgument
-from paramserver.worker.futures import Future
 from paramserver.worker.publish.connection import Connection
 from paramserver.worker.publish.table_readers import CachedTable, TableCopy, TableReader
 from paramserver.worker.pull.puller import Want
-from paramserver.worker.tensors import Tensors
+from paramserver.worker.types.consistency import LINEARIZABLE
+from paramserver.worker.types.tensors import Tensors
 
 if TYPE_CHECKING:
-    from paramserver.worker.model import Model
+    from paramserver.worker.api.model import Model
 
 CACHE_ROWS = 100_000
 REFRESH_S = 1.0

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Values, floats
 from paramserver.worker.concurrency.user_threads import to_its_end
-from paramserver.worker.tensors import NO_VERSION, Tensors
+from paramserver.worker.types.tensors import NO_VERSION, Tensors
 
 BRIEF_ELEMENTS = 1 << 18
 """Copying so many takes less time than starting a thread for it."""

@@ -7,10 +7,10 @@ from collections.abc import Collection
 
 from paramserver.numerics.codecs import Values
 from paramserver.worker.concurrency.tasks import first_of
-from paramserver.worker.consistency import ANY, NEWEST
 from paramserver.worker.errors import Gone
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import PulledBlock, Puller, Want
+from paramserver.worker.types.consistency import ANY, NEWEST
 
 STALL_S = 2.0
 """If the rest of a step makes no progress for this long, the reader gets the last complete step."""

@@ -32,7 +32,6 @@ from paramserver.worker.cluster.catalogue import Description, Shard
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.consistency import ANY, Consistency
 from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch, copy_block
 from paramserver.worker.pull.destination import HeldBlocks
@@ -40,6 +39,7 @@ from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error, transient
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Backoff, BackoffOptions
+from paramserver.worker.types.consistency import ANY, Consistency
 
 ATTEMPT_TIMEOUT_S = 5.0
 """Of one call to one replica, which may have to wait there for a version that is being computed."""

@@ -19,13 +19,13 @@ from paramserver.numerics.norms import SKIPPED
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.worker.cluster.rank_lease import RankLease
-from paramserver.worker.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
 from paramserver.worker.pull.puller import PulledBlock, Want
 from paramserver.worker.push.engine import ABSENT_HINT, Arrived, Engine, StepInFlight, mark
 from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.tables.lookup import Found
+from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 
 
 class AsyncGroupStep(GroupStep):

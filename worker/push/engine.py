@@ -33,7 +33,6 @@ from paramserver.worker.cluster.rank_lease import RankLease, claim_free
 from paramserver.worker.cluster.rank_values import RankValues
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.consistency import ANY, NEWEST, Consistency
 from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, RankTaken
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
@@ -49,6 +48,7 @@ from paramserver.worker.tables.lookup import Found, RowReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import Budget
+from paramserver.worker.types.consistency import ANY, NEWEST, Consistency
 
 T = TypeVar("T")
 Arrived = TypeVar("Arrived", bound=Target)

@@ -32,8 +32,8 @@ from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.parts import Part, Parts
 from paramserver.worker.push.group_step import ranges
 from paramserver.worker.tables.gradient import NO_ROWS, RowGradient, Rows, summed_rows
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.refusals import to_error
+from paramserver.worker.types.tensors import Tensors
 
 UNSENT = "nothing was sent; the model's policy is to reject it"
 

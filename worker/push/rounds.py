@@ -23,7 +23,6 @@ from paramserver.wire.protos import View
 from paramserver.worker.cluster.catalogue import Standing
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.consistency import ANY, Consistency
 from paramserver.worker.errors import (
     FailedPrecondition,
     Gone,
@@ -35,8 +34,9 @@ from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.round_buffers import NO_BUFFERS, Buffers
 from paramserver.worker.push.stream import GroupPusher
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.refusals import LeaseGone
+from paramserver.worker.types.consistency import ANY, Consistency
+from paramserver.worker.types.tensors import Tensors
 
 SAY_S_MAX = 0.5
 """While a member contributes, it is heard of at least so often."""

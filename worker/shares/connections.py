@@ -14,10 +14,10 @@ from typing import Any
 from paramserver.model.layout import Layout
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import spec_from_proto, spec_to_proto, view_from_proto
-from paramserver.worker.client import Client, connect
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.group import Group
 from paramserver.worker.cluster.catalogue import Description, Shard
 from paramserver.worker.errors import ParameterServerError
-from paramserver.worker.group import Group
 from paramserver.worker.shares.share import Share
 
 log = logging.getLogger("paramserver")

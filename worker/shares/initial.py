@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 
 from paramserver.numerics.types import Flat
 from paramserver.wire.records import Record
+from paramserver.worker.api.client import Client
 from paramserver.worker.checkpoint.contents import initial_scalars
 from paramserver.worker.checkpoint.load import Loader
-from paramserver.worker.client import Client
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import Cancelled, NotFound
 from paramserver.worker.push.initial_values import Sender, SentByCaller

@@ -19,11 +19,10 @@ import numpy.typing as npt
 from paramserver.model.spec import STEP_MAX
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.frames import PushKind
+from paramserver.worker.api.model import Model
+from paramserver.worker.api.model_rounds import WAITS_SHARE
 from paramserver.worker.cluster.catalogue import Catalogue
-from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
-from paramserver.worker.model import Model
-from paramserver.worker.model_rounds import WAITS_SHARE
 from paramserver.worker.pull.puller import Want
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.round_buffers import INTEGER_MAX, NO_BUFFERS, Buffers
@@ -33,6 +32,7 @@ from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.rank import SharedRank
 from paramserver.worker.shares.steps import Received
 from paramserver.worker.transport.retry import Budget
+from paramserver.worker.types.consistency import LINEARIZABLE
 
 log = logging.getLogger("paramserver")
 

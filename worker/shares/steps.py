@@ -15,8 +15,7 @@ from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
-from paramserver.worker.model import Model, components, steps_of
-from paramserver.worker.param_groups import Hyperparameters, plan_of
+from paramserver.worker.api.model import Model, components, steps_of
 from paramserver.worker.pull.puller import Puller, Want
 from paramserver.worker.push.control import NO_CHECKSUM, Selection
 from paramserver.worker.push.gradients import Norms
@@ -25,6 +24,7 @@ from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.engines import SharedControl
 from paramserver.worker.shares.rank import SharedRank
 from paramserver.worker.transport.retry import Budget
+from paramserver.worker.types.param_groups import Hyperparameters, plan_of
 
 
 @dataclass(slots=True)

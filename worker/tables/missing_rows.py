@@ -15,12 +15,12 @@ from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import HASH, Hashes, hashed, initial_rows, unhashed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.concurrency.user_threads import apart
-from paramserver.worker.consistency import LINEARIZABLE
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pull.puller import Want
 from paramserver.worker.tables.arrays import pair_of
 from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.tables.lookup import RowReader
+from paramserver.worker.types.consistency import LINEARIZABLE
 
 SAMPLE_ROWS = 1024
 

@@ -22,10 +22,10 @@ from paramserver.cli.codes import CommandError
 from paramserver.cli.launcher.watchdog import statuses
 from paramserver.cli.text import escape
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.client import Client, connect
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.locks import Lock
 from paramserver.worker.cluster.locks import list_locks
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, LockLost, ParameterServerError
-from paramserver.worker.locks import Lock
 
 LEASE_S = 4.0
 RENEWALS = 3

@@ -20,10 +20,10 @@ import paramserver
 from paramserver.lab.chaos import counted_rows, counting
 from paramserver.lab.chaos.lines import Lines
 from paramserver.model.spec import Reduction
+from paramserver.worker.api.model import Model
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import DeadlineExceeded, Unavailable
-from paramserver.worker.futures import Future
-from paramserver.worker.model import Model
-from paramserver.worker.tensors import Tensors
+from paramserver.worker.types.tensors import Tensors
 
 T = TypeVar("T")
 CONNECT_S = 60.0

@@ -21,9 +21,9 @@ from paramserver.lab.chaos import counted_rows, counting, raw
 from paramserver.lab.chaos.counting import Array
 from paramserver.lab.chaos.lines import Lines, LineTail
 from paramserver.lab.patience import Patience
+from paramserver.worker.api.model import Model
+from paramserver.worker.api.model_tables import TableRows
 from paramserver.worker.errors import NotFound, ParameterServerError, Unavailable
-from paramserver.worker.model import Model
-from paramserver.worker.model_tables import TableRows
 
 CONNECT_S = 60.0
 CALL_S = 1.0

@@ -59,7 +59,7 @@ def compute(seed: int, ranks: int, versions: set[int], name: str) -> dict[int, d
     from paramserver.common.checksum import digest
     from paramserver.lab.simulation.reference import Block, tree_sum
     from paramserver.model.layout import Layout
-    from paramserver.worker.reference.config import TrainConfig, parse_optimizer
+    from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer
 
     config = TrainConfig(
         servers="127.0.0.1:1", ranks=ranks, seed=seed, network=name, optimizer=parse_optimizer("adam", name)

@@ -37,9 +37,9 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.push.asynchronous import AsyncEngine
 from paramserver.worker.push.engine import Engine
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import Budget
+from paramserver.worker.types.tensors import Tensors
 
 COLUMNS = 8
 """Two for each of up to four ranks."""

@@ -24,8 +24,8 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.errors import ResourceExhausted
 from paramserver.worker.push.initial_values import Initializer
 from paramserver.worker.push.rounds import MemberEngine
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.network import Network
+from paramserver.worker.types.tensors import Tensors
 
 LOCAL_STEPS_MS = ((0, 20), (0, 20), (0, 20), (100, 1500))
 """The last one is a member that stalls."""

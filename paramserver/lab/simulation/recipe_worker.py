@@ -32,8 +32,8 @@ from paramserver.worker.errors import Gone, ParameterServerError
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.local_update import LocalStep
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.retry import Budget
+from paramserver.worker.types.tensors import Tensors
 
 if TYPE_CHECKING:
     from paramserver.lab.simulation.system import SystemLoad

@@ -23,15 +23,15 @@ from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Description
-from paramserver.worker.consistency import ANY, LINEARIZABLE
 from paramserver.worker.errors import FailedPrecondition, Gone
 from paramserver.worker.pull.puller import Want
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine, StepInFlight
 from paramserver.worker.tables.gradient import Payloads, summed_rows
 from paramserver.worker.tables.lookup import Found, RowReader
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.retry import Budget
+from paramserver.worker.types.consistency import ANY, LINEARIZABLE
+from paramserver.worker.types.tensors import Tensors
 
 if TYPE_CHECKING:
     from paramserver.lab.simulation.tables import TableLoad

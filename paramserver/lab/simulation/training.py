@@ -31,8 +31,8 @@ from paramserver.lab.simulation.worker import SimulatedWorker
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.reads import BlockRead, Value, Waiter
 from paramserver.wire.frames import BlockFrame
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.network import PushMethod
+from paramserver.worker.types.tensors import Tensors
 
 NODES = (3, 3, 3, 4, 5)
 PATIENCE_MS = ((20, 150), (100, 500), (300, 1500))

@@ -35,9 +35,9 @@ from paramserver.worker.errors import FailedPrecondition, NotFound
 from paramserver.worker.pull.replicas import Replicas
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.initial_values import Initializer
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import Budget
+from paramserver.worker.types.tensors import Tensors
 
 if TYPE_CHECKING:
     from paramserver.lab.simulation.system import SystemLoad

@@ -245,7 +245,7 @@ def test_a_finished_run_can_be_extended_with_other_settings(servers, caplog):
     assert "strategy.eta differs" in caplog.text
 
 
-STARTED = "paramserver.worker.flower.durable._started"
+STARTED = "paramserver.worker.adapters.flower.durable._started"
 """A new process has started no run."""
 
 

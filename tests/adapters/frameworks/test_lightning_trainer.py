@@ -17,7 +17,7 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lightning import ParamServerStrategy
-from paramserver.worker.lightning.checks import check_checkpoint
+from paramserver.worker.adapters.lightning.checks import check_checkpoint
 from tests.adapters import devices
 from tests.adapters.frameworks.lightning_job import Classifier, History, Kill, Samples
 from tests.adapters.new_process import new_process
@@ -231,7 +231,9 @@ def test_ckpt_path_is_not_compared_with_a_replica_that_is_behind():
 
 def test_stored_results_are_not_reported_for_other_test_data(servers, monkeypatch):
     def test(size):
-        monkeypatch.setattr("paramserver.worker.lightning.collectives._calls", Counter())  # as in a new process
+        monkeypatch.setattr(
+            "paramserver.worker.adapters.lightning.collectives._calls", Counter()
+        )  # as in a new process
         L.seed_everything(1, verbose=False)
         strategy = ParamServerStrategy(name="evaluation", servers=servers)
         trainer = L.Trainer(strategy=strategy, accelerator="cpu", logger=False, enable_progress_bar=False)

@@ -19,11 +19,11 @@ from paramserver.numerics.codecs import Codec
 from paramserver.numerics.optimizers import Sgd, sgd
 from paramserver.worker import device as devices
 from paramserver.worker import errors
-from paramserver.worker.client import connect
-from paramserver.worker.link import Link
-from paramserver.worker.reference import train as loop
-from paramserver.worker.reference.config import TrainConfig
-from paramserver.worker.reference.train import train
+from paramserver.worker.api.client import connect
+from paramserver.worker.api.link import Link
+from paramserver.worker.bundled.training import train as loop
+from paramserver.worker.bundled.training.config import TrainConfig
+from paramserver.worker.bundled.training.train import train
 from tests.unit.device.helpers import SPIN, SPIN_CYCLES
 from tests.unit.worker import fake
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
@@ -117,7 +117,7 @@ from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, client_of, gradients, model_of
 from paramserver.worker import device as devices
 from paramserver.worker import errors
-from paramserver.worker.link import Link
+from paramserver.worker.api.link import Link
 
 device, cluster = devices.get("cupy"), FakeCluster()
 with client_of(cluster) as client:

@@ -97,7 +97,7 @@ def test_workers_load_the_version_they_are_told(cluster: Cluster, monkeypatch: p
                     for name, tensor in trained.state_dict().items():
                         assert torch.equal(worker.model.state_dict()[name], tensor), name
             publisher.rollback(to=1)
-            monkeypatch.setattr("paramserver.worker.vllm.APPEAR_S", 0.1)
+            monkeypatch.setattr("paramserver.worker.adapters.vllm.APPEAR_S", 0.1)
             with pytest.raises(paramserver.errors.DeadlineExceeded, match="version 2 of 'policy' is not published"):
                 paramserver.vllm.update(workers[0], 2)
             assert torch.equal(workers[0].model.up.weight, trained.up.weight), "the weights are as they were"

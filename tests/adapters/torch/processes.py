@@ -16,7 +16,7 @@ from tests.adapters import devices
 import torch
 import torch.distributed as dist
 
-from paramserver.worker import plain_data
+from paramserver.worker.api import plain_data
 
 GROUPS = ((0, 1), (2, 3), (0, 1, 2))
 

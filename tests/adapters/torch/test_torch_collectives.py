@@ -18,9 +18,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import paramserver
 from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
-from paramserver.worker import run_identity
-from paramserver.worker.pytorch.collectives import backend
-from paramserver.worker.pytorch.collectives.exchange import BYTES_MAX, Exchange
+from paramserver.worker.adapters.pytorch.collectives import backend
+from paramserver.worker.adapters.pytorch.collectives.exchange import BYTES_MAX, Exchange
+from paramserver.worker.api import run_identity
 from tests.adapters import devices
 from tests.adapters.torch.ranks import Job
 

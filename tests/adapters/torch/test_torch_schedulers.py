@@ -13,7 +13,7 @@ import paramserver
 from paramserver import errors
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
-from paramserver.worker.client import Client
+from paramserver.worker.api.client import Client
 from tests.adapters.torch.kit import loss_of, net_of, plain, usual
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of

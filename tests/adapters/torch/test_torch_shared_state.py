@@ -17,7 +17,7 @@ import paramserver
 from benchmarks.recipe.optimizers import Lion
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.worker.model_shares import Shares
+from paramserver.worker.api.model_shares import Shares
 from tests.adapters.torch import own
 from tests.adapters.torch.own import MUON, Average, Run, assert_same, reference
 from tests.adapters.torch.ranks import Job, Net, step_once

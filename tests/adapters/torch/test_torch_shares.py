@@ -22,10 +22,10 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import DiLoCo, DistributedOptimizer
-from paramserver.worker.model import components
+from paramserver.worker.adapters.pytorch.groups import exchange
+from paramserver.worker.adapters.pytorch.process_group import set_local_part
+from paramserver.worker.api.model import components
 from paramserver.worker.push.group_step import GroupStep
-from paramserver.worker.pytorch import exchange
-from paramserver.worker.pytorch.process_group import set_local_part
 from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, groups
 

@@ -14,10 +14,10 @@ from safetensors.torch import load_file
 
 import paramserver
 from paramserver.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.adapters.pytorch.weights import changes, fingerprint, transfer
+from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
 from paramserver.worker.pull import puller
 from paramserver.worker.push.group_step import GroupStep
-from paramserver.worker.pytorch import changes, fingerprint, transfer
-from paramserver.worker.pytorch.weights import Weights
 from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, assert_close, assert_equal
 

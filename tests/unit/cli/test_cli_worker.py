@@ -19,12 +19,12 @@ from paramserver.lab import records
 from paramserver.lab.demo import DemoOptions
 from paramserver.numerics.codecs import Codec
 from paramserver.worker import errors
-from paramserver.worker.data.idx import BAD_ROWS
-from paramserver.worker.reference import events
-from paramserver.worker.reference.config import PRECISIONS, TrainConfig, parse_optimizer
-from paramserver.worker.reference.evaluate import ClassFigures, Evaluation
-from paramserver.worker.reference.network import NETWORKS
-from paramserver.worker.reference.train import TrainResult
+from paramserver.worker.bundled.data.idx import BAD_ROWS
+from paramserver.worker.bundled.training import events
+from paramserver.worker.bundled.training.config import PRECISIONS, TrainConfig, parse_optimizer
+from paramserver.worker.bundled.training.evaluate import ClassFigures, Evaluation
+from paramserver.worker.bundled.training.network import NETWORKS
+from paramserver.worker.bundled.training.train import TrainResult
 
 CONFIG = TrainConfig(servers="127.0.0.1:1", rank=1, ranks=2, steps=10)
 EVALUATION = Evaluation(0.25, 0.95, (ClassFigures(0, 0.9, 1.0, 18, 20), ClassFigures(1, None, 0.0, 2, 0)))

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from paramserver.worker import device as devices
+from paramserver.worker.api.link import Link
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.link import Link
 from tests.unit.device.helpers import device_of, random_gradients
 from tests.unit.device.standin import installed
 from tests.unit.device.standin.world import CUDARuntimeError, OutOfMemoryError

@@ -12,8 +12,8 @@ from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import Codec, decode, encode
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
+from paramserver.worker.api.link import Link
 from paramserver.worker.device.scaling import LossScale
-from paramserver.worker.link import Link
 from tests.unit.device.helpers import KINDS, Capsule, Foreign, device_of, late, random_gradients
 from tests.unit.device.standin.world import CUDARuntimeError
 from tests.unit.worker.client_time import skip_client_waits

@@ -13,12 +13,12 @@ import pytest
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.optimizers import Sgd
 from paramserver.worker import errors
-from paramserver.worker.client import connect
-from paramserver.worker.reference import train as loop
-from paramserver.worker.reference.config import TrainConfig
-from paramserver.worker.reference.events import Connected, Event
-from paramserver.worker.reference.layers import product
-from paramserver.worker.reference.train import TrainResult, train
+from paramserver.worker.api.client import connect
+from paramserver.worker.bundled.training import train as loop
+from paramserver.worker.bundled.training.config import TrainConfig
+from paramserver.worker.bundled.training.events import Connected, Event
+from paramserver.worker.bundled.training.layers import product
+from paramserver.worker.bundled.training.train import TrainResult, train
 from tests.unit.device.helpers import device_of
 from tests.unit.device.standin.world import CUDARuntimeError
 from tests.unit.worker.fake import FakeCluster, FakeNetwork

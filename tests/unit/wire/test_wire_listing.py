@@ -12,7 +12,7 @@ from paramserver.common.errors import Problem, Refusal, refuse_problems
 from paramserver.common.listing import LISTED_MAX, listed
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.spec import Spec
+from paramserver.worker.types.spec import Spec
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker import client, futures
-from paramserver.worker.concurrency import event_loop
+from paramserver.worker.api import client
+from paramserver.worker.concurrency import event_loop, futures
 from paramserver.worker.transport.retry import Budget
 from tests.unit.skipping import Clock, skip_waits
 from tests.unit.worker import helpers

@@ -11,8 +11,8 @@ import numpy as np
 
 from paramserver.lab.patience import Patience
 from paramserver.numerics.optimizers import sgd
-from paramserver.worker.client import Client, connect
-from paramserver.worker.model import Model
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.model import Model
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 
 BLOCK_BYTES = 4096

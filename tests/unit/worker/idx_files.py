@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.worker.data import idx
+from paramserver.worker.bundled.data import idx
 
 
 def packed(values: npt.NDArray[np.uint8]) -> bytes:

@@ -15,8 +15,8 @@ from paramserver import aio
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.model.versions import PARTS
 from paramserver.numerics.types import BLOCK_BYTES_MAX, Flat
-from paramserver.worker.calls import Calls
 from paramserver.worker.cluster.catalogue import PublishedVersion
+from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.errors import DeadlineExceeded, NotFound, ProtocolError, Unavailable
 from paramserver.worker.publish import subscriber
 from paramserver.worker.publish.contents import Contents, packed

@@ -7,11 +7,11 @@ import hashlib
 import numpy as np
 import pytest
 
-from paramserver.worker.data import digits
-from paramserver.worker.data.augment import USUAL, Augmentation, parse_augmentation, rotated, shifted
-from paramserver.worker.data.batches import Batches
-from paramserver.worker.data.dataset import FloatArray, Images, dataset
-from paramserver.worker.data.philox import philox, uniform, words
+from paramserver.worker.bundled.data import digits
+from paramserver.worker.bundled.data.augment import USUAL, Augmentation, parse_augmentation, rotated, shifted
+from paramserver.worker.bundled.data.batches import Batches
+from paramserver.worker.bundled.data.dataset import FloatArray, Images, dataset
+from paramserver.worker.bundled.data.philox import philox, uniform, words
 
 ALL = Augmentation(flip=0.5, rotate=20, crop=2, contrast=0.3, brightness=0.2, noise=0.1)
 ORDER = "f4910de5e95349f2"

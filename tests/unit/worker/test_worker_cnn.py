@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from paramserver.worker.reference.cnn import Cnn
-from paramserver.worker.reference.network import NETWORKS, build
+from paramserver.worker.bundled.training.cnn import Cnn
+from paramserver.worker.bundled.training.network import NETWORKS, build
 
 SHAPES = {
     "conv0.weight": (3, 3, 1, 32),

@@ -10,7 +10,7 @@ import pytest
 
 import paramserver
 from paramserver.errors import InvalidArgument
-from paramserver.worker.data import delimited
+from paramserver.worker.bundled.data import delimited
 
 EXPECTED = [(7, 1250), (8, 3)]
 FILES = {

@@ -8,8 +8,15 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from paramserver.worker.reference.convolution import overlapped, pooled, unpooled, windows
-from paramserver.worker.reference.layers import cross_entropy, dense, mean_cross_entropy, product, rectified, total
+from paramserver.worker.bundled.training.convolution import overlapped, pooled, unpooled, windows
+from paramserver.worker.bundled.training.layers import (
+    cross_entropy,
+    dense,
+    mean_cross_entropy,
+    product,
+    rectified,
+    total,
+)
 
 Float = npt.NDArray[np.float64]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.worker.data import idx, sources
+from paramserver.worker.bundled.data import idx, sources
 from paramserver.worker.errors import InvalidArgument
 from tests.unit.worker.idx_files import packed
 

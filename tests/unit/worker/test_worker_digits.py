@@ -6,7 +6,7 @@ import hashlib
 
 import numpy as np
 
-from paramserver.worker.data import digits
+from paramserver.worker.bundled.data import digits
 
 SPLIT = "8c85f91c243f2bcf"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from paramserver.worker.reference import evaluate as module
-from paramserver.worker.reference.evaluate import ClassFigures, evaluate, figures
-from paramserver.worker.reference.mlp import Mlp
+from paramserver.worker.bundled.training import evaluate as module
+from paramserver.worker.bundled.training.evaluate import ClassFigures, evaluate, figures
+from paramserver.worker.bundled.training.mlp import Mlp
 
 
 def test_precision_and_recall_by_class() -> None:

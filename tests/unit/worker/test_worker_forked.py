@@ -13,10 +13,10 @@ import pytest
 import paramserver
 from paramserver.lab.ports import ReservedPorts
 from paramserver.worker import errors
-from paramserver.worker.client import Client
-from paramserver.worker.futures import Future
-from paramserver.worker.model import Model
-from paramserver.worker.model_steps import Handover
+from paramserver.worker.api.client import Client
+from paramserver.worker.api.model import Model
+from paramserver.worker.api.model_steps import Handover
+from paramserver.worker.concurrency.futures import Future
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of, gradients, model_of
 
@@ -121,7 +121,7 @@ def test_a_child_cannot_connect_while_a_client_of_its_parent_is_open() -> None:
 
 
 def test_a_connect_that_times_out_after_a_fork_names_the_fork(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.worker.calls._processes", {os.getppid()})
+    monkeypatch.setattr("paramserver.worker.concurrency.calls._processes", {os.getppid()})
     with ReservedPorts(1) as ports, pytest.raises(errors.Unavailable, match=r"forked after a connect\(\).*spawn"):
         paramserver.connect(f"{ports.host}:{ports.numbers[0]}", timeout=0.2)
 

@@ -5,7 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from paramserver.worker import errors, group
+from paramserver.worker import errors
+from paramserver.worker.api import group
 
 
 class Threads(group.Group):

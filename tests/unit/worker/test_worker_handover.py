@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.worker import aio, errors
-from paramserver.worker.model import Model
+from paramserver.worker import errors
+from paramserver.worker.api import aio
+from paramserver.worker.api.model import Model
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from paramserver.worker.data import digits
-from paramserver.worker.data.augment import USUAL
-from paramserver.worker.data.batches import Batches
-from paramserver.worker.reference.cnn import Cnn
-from paramserver.worker.reference.mixed import SCALES, Mixed
-from paramserver.worker.reference.mlp import Mlp
-from paramserver.worker.reference.network import Network
+from paramserver.worker.bundled.data import digits
+from paramserver.worker.bundled.data.augment import USUAL
+from paramserver.worker.bundled.data.batches import Batches
+from paramserver.worker.bundled.training.cnn import Cnn
+from paramserver.worker.bundled.training.mixed import SCALES, Mixed
+from paramserver.worker.bundled.training.mlp import Mlp
+from paramserver.worker.bundled.training.network import Network
 
 
 @pytest.mark.parametrize("network", [Cnn((8, 8), 10), Mlp((64, 32, 10))], ids=["cnn", "mlp"])

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from paramserver.worker import device
+from paramserver.worker.bundled.training.mlp import Mlp
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.reference.mlp import Mlp
 
 
 @pytest.mark.parametrize("sizes", [(3, 4), (5, 6, 3), (4, 7, 5, 3)])

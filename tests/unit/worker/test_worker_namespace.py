@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from paramserver.worker.reference.evaluate import evaluate
-from paramserver.worker.reference.mixed import Mixed
-from paramserver.worker.reference.network import NETWORKS, Network, build
+from paramserver.worker.bundled.training.evaluate import evaluate
+from paramserver.worker.bundled.training.mixed import Mixed
+from paramserver.worker.bundled.training.network import NETWORKS, Network, build
 
 BOTH = ("arange", "asarray", "ascontiguousarray", "exp", "isfinite", "log", "maximum", "ones", "zeros")
 """In both, with the same meaning (docs.cupy.dev, comparison table)."""

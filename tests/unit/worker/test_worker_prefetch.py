@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from paramserver.worker.data.prefetch import Prefetch
+from paramserver.worker.bundled.data.prefetch import Prefetch
 
 
 def left() -> list[str]:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from paramserver.worker import errors
-from paramserver.worker.tensors import Pushed
+from paramserver.worker.types.tensors import Pushed
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
 

@@ -25,8 +25,8 @@ from paramserver.worker.cluster.catalogue import (
 )
 from paramserver.worker.push import rounds
 from paramserver.worker.push.rounds import Finished, MemberEngine
-from paramserver.worker.tensors import Tensors
 from paramserver.worker.transport.refusals import LeaseGone
+from paramserver.worker.types.tensors import Tensors
 
 SPEC = ModelSpec("m", (TensorSpec("w", (9,)),), sgd(1.0), 2, mode=Mode.ROUNDS, min_workers=1, grace_ms=0)
 MODEL = Description(1, 1, SPEC, (Shard(1, 0, 1),), 1, View(1, 0, (0, 0)), True, ())

@@ -14,13 +14,22 @@ import pytest
 
 from paramserver.numerics.optimizers import OPTIMIZERS, Adam, Momentum, Sgd
 from paramserver.worker import errors
-from paramserver.worker.client import connect
-from paramserver.worker.data.augment import Augmentation
-from paramserver.worker.reference import train as loop
-from paramserver.worker.reference.config import TrainConfig, parse_optimizer
-from paramserver.worker.reference.events import Connected, DataLoaded, Ended, Event, Resumed, Started, StepDone, Waiting
-from paramserver.worker.reference.mlp import Mlp
-from paramserver.worker.reference.train import TrainResult, train
+from paramserver.worker.api.client import connect
+from paramserver.worker.bundled.data.augment import Augmentation
+from paramserver.worker.bundled.training import train as loop
+from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer
+from paramserver.worker.bundled.training.events import (
+    Connected,
+    DataLoaded,
+    Ended,
+    Event,
+    Resumed,
+    Started,
+    StepDone,
+    Waiting,
+)
+from paramserver.worker.bundled.training.mlp import Mlp
+from paramserver.worker.bundled.training.train import TrainResult, train
 from tests.unit.skipping import Clock
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 from tests.unit.worker.idx_files import write

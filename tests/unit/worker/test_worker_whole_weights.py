@@ -15,10 +15,10 @@ import pytest
 from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker import errors
-from paramserver.worker.client import Client, connect
-from paramserver.worker.model import Model
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.model import Model
 from paramserver.worker.pull import destination
-from paramserver.worker.tensors import Tensors
+from paramserver.worker.types.tensors import Tensors
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import SHAPES, client_of, gradients, model_of, until
 
@@ -41,7 +41,7 @@ class Stuck(FakeNetwork):
 @pytest.fixture(params=["on the loop", "on a thread"])
 def client(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     if request.param == "on a thread":
-        monkeypatch.setattr("paramserver.worker.model_pull.BRIEF_ELEMENTS", 0)
+        monkeypatch.setattr("paramserver.worker.api.model_pull.BRIEF_ELEMENTS", 0)
     monkeypatch.setattr(Stuck, "stuck", False)
     monkeypatch.setattr(Stuck, "began", threading.Event())
     cluster = FakeCluster()
@@ -97,7 +97,7 @@ def test_ctrl_c_in_a_pull_has_touched_nothing(client: Client) -> None:
 
 @pytest.mark.usefixtures("interruptible")
 def test_ctrl_c_while_it_is_copied_waits_for_the_rest(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.worker.model_pull.BRIEF_ELEMENTS", 0)
+    monkeypatch.setattr("paramserver.worker.api.model_pull.BRIEF_ELEMENTS", 0)
     floats, copying = destination.floats, threading.Event()
 
     def slowly(values: Any, out: Any) -> Any:

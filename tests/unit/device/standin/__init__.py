@@ -1,4 +1,4 @@
-"""A stand-in for CuPy on NumPy: what of it worker/device and worker/reference use, as strictly as it takes it.
+"""A stand-in for CuPy on NumPy: what of it worker/device and worker/bundled/training use, as strictly as it takes it.
 
     with installed() as world: import cupy ...
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
-from paramserver.worker.reference.layers import product
+from paramserver.worker.bundled.training.layers import product
 from tests.unit.device.standin.world import World, unheld
 
 FUNCTIONS = ("maximum", "exp", "log", "isfinite", "matmul", "concatenate", "array_equal", "where")

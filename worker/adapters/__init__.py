@@ -1,0 +1,1 @@
+"""The integrations with training and inference frameworks."""

@@ -1,0 +1,326 @@
+"""Runs a Flower strategy, and publishes each round as one version (P1 whole-versions, P3 one-publisher).
+
+A round is stored right after its aggregation. So no client or `evaluate_fn` ever sees arrays that a restart could take
+back, which would release a second differentially private result for the same round.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from logging import INFO, WARNING
+from typing import Any, NoReturn, cast
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord
+from flwr.common import log
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Result, Strategy
+
+from paramserver.common.checksum import digest
+from paramserver.model.spec import NonFinite
+from paramserver.worker import errors
+from paramserver.worker.adapters.flower.state import StrategyState
+from paramserver.worker.adapters.flower.values import dumps, loads
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.run_identity import REOPENED, reject, resume_is_forced
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
+from paramserver.worker.publish.publisher import Publisher
+from paramserver.worker.publish.subscriber import Subscriber
+from paramserver.worker.types.spec import check_name
+
+STATE = "paramserver.flower"
+"""The tensor of a version that holds everything except the global arrays."""
+FORMAT = 2
+HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
+RETRY_S = 0.5
+
+_started: set[tuple[str, str]] = set()
+"""The runs that this process has started, by cluster and name. A restart is always another process."""
+
+
+class Durable(Strategy):
+    """Wraps a Flower strategy, so that a restarted ServerApp resumes after the last aggregated round.
+
+    Each round atomically stores the global arrays, the metrics, the strategy's attributes, the two configurations, and
+    the global random generators of Python and NumPy. Only one ServerApp at a time can write a run.
+
+    Example:
+        ```python
+        strategy = paramserver.flower.Durable(FedAdam(), name="run1")
+        result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=50)
+        ```
+
+    Args:
+        strategy: Any strategy of `flwr.serverapp.strategy`, or your own subclass, including any wrappers.
+        name: The run's name in the cluster. Starting with the same name resumes the run.
+        servers: The servers' addresses, or a connected client. None reads `PARAMSERVER_SERVERS`.
+        seed: Makes the sampling of clients a function of this number, the round and the connected nodes. Calling
+            `random.seed` is not enough, because Flower's heartbeat thread draws from the same generator.
+        ignore: Names of attributes that hold no training state and cannot be stored, such as a log writer.
+        wait: Seconds to wait for the lease of a previous ServerApp to expire.
+        non_finite: `NonFinite.ALLOW` stores arrays with NaN or infinity, such as a constant attention mask.
+
+    Raises:
+        InvalidArgument: `strategy` is not a strategy of the Message API, or overrides `start`.
+    """
+
+    def __init__(
+        self,
+        strategy: Strategy,
+        name: str,
+        *,
+        servers: str | Sequence[str] | Client | None = None,
+        seed: int | None = None,
+        ignore: Collection[str] = (),
+        wait: float = 30.0,
+        non_finite: NonFinite = NonFinite.REJECT,
+    ) -> None:
+        check_name("name", name)
+        kind = type(strategy).__name__
+        if isinstance(strategy, type):
+            raise InvalidArgument(f"{strategy.__name__} is a class", f"pass an instance, as in {strategy.__name__}()")
+        if not isinstance(strategy, Strategy):
+            raise InvalidArgument(
+                f"a {kind} is not a strategy of Flower's Message API",
+                "use an instance from flwr.serverapp.strategy, not from flwr.server.strategy",
+            )
+        if type(strategy).start is not Strategy.start:
+            raise InvalidArgument(
+                f"{kind} overrides start(), which cannot be resumed in the middle",
+                "move its code into the configure and aggregate methods, or into evaluate_fn",
+            )
+        self.strategy = strategy
+        self.name = name
+        self._servers = servers
+        self._seed = seed
+        self._ignore = {ignore} if isinstance(ignore, str) else set(ignore)
+        self._wait_s = wait
+        self._non_finite = non_finite
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Raises InvalidArgument for a setting of the wrapped strategy, which would have no effect here."""
+        if "_non_finite" in vars(self) and name not in vars(self) and name in vars(self.strategy):
+            raise InvalidArgument(f"{name} belongs to the wrapped strategy", f"set durable.strategy.{name} instead")
+        super().__setattr__(name, value)
+
+    def start(
+        self,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
+        num_rounds: int = 3,
+        timeout: float = 3600,
+        train_config: ConfigRecord | None = None,
+        evaluate_config: ConfigRecord | None = None,
+        evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None = None,
+    ) -> Result:
+        """Run or resume the rounds up to `num_rounds`. The arguments are those of Flower's `Strategy.start`.
+
+        A resumed run first repeats the evaluation of its last stored round. A round whose clients give no result is
+        skipped as in Flower, but it is not stored.
+
+        Returns:
+            The final arrays, and the metrics of all rounds, including those before a restart.
+
+        Raises:
+            InvalidArgument: An attribute of the strategy or an array cannot be stored.
+            FailedPrecondition: The stored run has another strategy, other arrays or more rounds. Or clients failed,
+                and the last round has no result. Or no round is left, and this is a new trial or phase.
+            RankTaken: Another ServerApp is running under this name, or has taken over.
+            NonFinite: An aggregate contains NaN or infinity. The previous round stays stored.
+            Unavailable: No server responds.
+            DeadlineExceeded: A round could not be stored in time.
+        """
+        train = ConfigRecord() if train_config is None else train_config
+        evaluate = ConfigRecord() if evaluate_config is None else evaluate_config
+        strategy, result = self.strategy, Result(arrays=initial_arrays)
+        state = StrategyState(strategy, {"train_config": train, "evaluate_config": evaluate}, self._ignore)
+        about = {"format": FORMAT, "strategy": state.kind, "shapes": _shapes(initial_arrays)}
+        about["initial"] = _digest(initial_arrays)
+        log(INFO, "Starting %s, stored as %r:", state.kind, self.name)
+        strategy.summary()
+        with self._connected() as client, self._publisher(client) as publisher:
+
+            def store(number: int) -> None:
+                histories = {one: getattr(result, one) for one in HISTORIES}
+                rest = about | {"order": list(result.arrays), "histories": histories, "state": state.capture()}
+                arrays = {key: _numpy(key, array) for key, array in result.arrays.items()}
+                try:
+                    publisher.publish(arrays | {STATE: np.frombuffer(dumps(rest, STATE), np.uint8)}, version=number)
+                except errors.NonFinite as error:
+                    hint = "the round was not stored; if that is intended, pass non_finite=NonFinite.ALLOW to Durable"
+                    raise errors.NonFinite(error.cause, hint, tensor=error.tensor) from None
+
+            if (first := self._resume(client, about, num_rounds, state, result)) is None:
+                store(first := 0)
+            _started.add((client.cluster, self.name))
+            last, failure = first, ""
+            for number in range(first, num_rounds + 1):
+                if number > first:
+                    log(INFO, "[ROUND %s/%s]", number, num_rounds)
+                    sampling = self._sampling(grid, f"train {number}")
+                    sent = list(strategy.configure_train(number, result.arrays, train, sampling))
+                    replies = _exchange(grid, sent, timeout)
+                    failure, succeeded = _failure(sent, replies), any(not one.has_error() for one in replies)
+                    arrays, metrics = strategy.aggregate_train(number, replies)
+                    result.arrays = result.arrays if arrays is None else arrays
+                    _record(result.train_metrics_clientapp, number, metrics, "Training")
+                    if not sent or (succeeded and (arrays is not None or metrics is not None)):
+                        store(last := number)
+                    else:
+                        why = failure or "the strategy returned neither arrays nor metrics"
+                        log(WARNING, "Round %s has no result, and is not stored: %s", number, why)
+                if number:
+                    messages = strategy.configure_evaluate(
+                        number, result.arrays, evaluate, self._sampling(grid, f"evaluate {number}")
+                    )
+                    metrics = strategy.aggregate_evaluate(number, _exchange(grid, messages, timeout))
+                    _record(result.evaluate_metrics_clientapp, number, metrics, "Federated evaluation")
+                if evaluate_fn is not None:
+                    metrics = evaluate_fn(number, result.arrays)
+                    _record(result.evaluate_metrics_serverapp, number, metrics, "Global evaluation")
+        if last < num_rounds and failure:
+            raise FailedPrecondition(
+                f"no round of {self.name!r} after round {last} had a result; in round {num_rounds}, {failure}",
+                f"fix the clients and run it again, which resumes with round {last + 1}",
+            )
+        return result
+
+    def _sampling(self, grid: Grid, phase: str) -> Grid:
+        return grid if self._seed is None else cast(Grid, _SeededGrid(grid, f"{self._seed} {phase}"))
+
+    def _connected(self) -> contextlib.AbstractContextManager[Client]:
+        return contextlib.nullcontext(self._servers) if isinstance(self._servers, Client) else connect(self._servers)
+
+    @contextlib.contextmanager
+    def _publisher(self, client: Client) -> Iterator[Publisher]:
+        end, reported = time.monotonic() + self._wait_s, False
+        while True:
+            try:
+                publisher = Publisher(client, self.name, non_finite=self._non_finite)
+                break
+            except RankTaken as taken:
+                if time.monotonic() >= end:
+                    raise
+                if not reported:
+                    log(INFO, "Waiting up to %g s, because %s", self._wait_s, taken.cause)
+                reported = True
+                time.sleep(RETRY_S)
+        with publisher:
+            yield publisher
+
+    def _resume(
+        self, client: Client, about: dict[str, Any], num_rounds: int, state: StrategyState, result: Result
+    ) -> int | None:
+        """Restore `state` and `result`, and return the stored round. None if the run is new.
+
+        `about` takes over the stored digest of the initial arrays, or None if the run has none.
+        """
+        if not (published := client.describe(self.name).published):
+            return None
+        weights = Subscriber(client, self.name).pull(version=published[-1].version)
+        stored = loads(weights[STATE].tobytes()) if STATE in weights else None
+        if problem := _mismatch(stored, about):
+            raise FailedPrecondition(f"cannot resume {self.name!r}: {problem}", "use another name for a new run")
+        if weights.version > num_rounds:
+            cause = f"{self.name!r} has completed {weights.version} rounds, and num_rounds is {num_rounds}"
+            raise FailedPrecondition(cause, "raise num_rounds, or use another name for a new run")
+        assert stored is not None
+        arrays = ArrayRecord({key: Array(weights[key]) for key in stored["order"]})
+        if weights.version == num_rounds and not resume_is_forced() and about["initial"] != _digest(arrays):
+            # A setting may change when a run is continued, but without a round to apply it to, this is a new trial.
+            if other := state.other_settings(stored["state"]):
+                reject(self.name, f"it has no round left, and {other[0]} differs")
+            if (client.cluster, self.name) in _started:
+                reject(self.name, REOPENED)
+        if stored.get("initial") not in (None, about["initial"]):
+            # Other values are usual after a restart, because a model's initialization is often not seeded.
+            if weights.version == num_rounds and about["initial"] == _digest(arrays):
+                raise FailedPrecondition(
+                    f"initial_arrays is the result of {self.name!r}, which has completed all {num_rounds} rounds",
+                    "num_rounds includes the stored rounds, so raise it, or use another name for a second phase",
+                )
+            text = "Ignoring initial_arrays, which differs from the stored run's: %r resumes after round %s of %s"
+            log(WARNING, f"{text}; use another name for a new run", self.name, weights.version, num_rounds)
+        about["initial"] = stored.get("initial")
+        state.restore(stored["state"])
+        result.arrays = arrays
+        for one in HISTORIES:
+            setattr(result, one, stored["histories"][one])
+        log(INFO, "Resuming %r after round %s", self.name, weights.version)
+        return weights.version
+
+    def _wrapped(self, *arguments: Any, **keywords: Any) -> NoReturn:
+        raise FailedPrecondition(
+            "Durable stores rounds only in its own start()",
+            "make it the outermost strategy, as in Durable(Wrapper(FedAvg()), name=...)",
+        )
+
+    configure_train = aggregate_train = configure_evaluate = aggregate_evaluate = summary = _wrapped
+
+
+class _SeededGrid:
+    """Seeds Python's generator at the last moment: strategies sample right after they have listed the nodes."""
+
+    def __init__(self, grid: Grid, seed: str) -> None:
+        self._grid = grid
+        self._seed = seed
+
+    def get_node_ids(self) -> list[int]:
+        nodes = sorted(self._grid.get_node_ids())
+        random.seed(self._seed)
+        return nodes
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._grid, name)
+
+
+def _exchange(grid: Grid, messages: Iterable[Message], timeout: float) -> list[Message]:
+    """The replies in the order of their nodes, so that sums do not depend on the order of arrival."""
+    return sorted(grid.send_and_receive(messages=messages, timeout=timeout), key=lambda one: one.metadata.src_node_id)
+
+
+def _failure(sent: Sequence[Message], replies: Sequence[Message]) -> str:
+    """Describes the clients that failed. Empty if none did."""
+    reasons = [one.error.reason or f"error {one.error.code}" for one in replies if one.has_error()]
+    reasons += ["no reply before the timeout"] * (len(sent) - len(replies))
+    return f"{len(reasons)} of {len(sent)} clients failed ({reasons[0].strip()[-300:]})" if reasons else ""
+
+
+def _record(history: dict[int, MetricRecord], number: int, metrics: MetricRecord | None, what: str) -> None:
+    if metrics is not None:
+        log(INFO, "\t└──> %s: %s", what, metrics)
+        history[number] = metrics
+
+
+def _numpy(key: str, array: Array) -> Any:
+    if key == STATE:
+        raise InvalidArgument(f"the array name {STATE!r} is reserved", "rename the array")
+    try:
+        return array.numpy()
+    except TypeError:
+        cause = f"array {key!r} has the serialization type {array.stype!r}"
+        raise InvalidArgument(cause, "create it from a NumPy array or a PyTorch tensor") from None
+
+
+def _shapes(arrays: ArrayRecord) -> dict[str, str]:
+    return {key: f"{array.dtype} {tuple(array.shape)}" for key, array in arrays.items()}
+
+
+def _digest(arrays: ArrayRecord) -> bytes:
+    return digest(_numpy(key, arrays[key]).tobytes() for key in sorted(arrays))
+
+
+def _mismatch(stored: dict[str, Any] | None, given: dict[str, Any]) -> str:
+    if stored is None:
+        return "it holds published weights, not a Flower run"
+    if stored["format"] > FORMAT:
+        return f"its format {stored['format']} needs a newer paramserver"
+    if stored["strategy"] != given["strategy"]:
+        return f"it was started with {stored['strategy']}, not {given['strategy']}"
+    for key in stored["shapes"] | given["shapes"]:
+        if (before := stored["shapes"].get(key, "absent")) != (now := given["shapes"].get(key, "absent")):
+            return f"its initial array {key!r} was {before}, and is now {now}"
+    return ""

@@ -1,0 +1,1 @@
+"""The JAX integration. `paramserver.jax` exports its names."""

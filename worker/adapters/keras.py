@@ -1,0 +1,273 @@
+"""DiLoCo for Keras 3, as a callback of `fit`. It uses only the variables' values, on any backend."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.common.checksum import digest
+from paramserver.common.listing import listed
+from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.worker.api.client import Client
+from paramserver.worker.api.group import Group
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.local_steps.replica import Entry, Role
+from paramserver.worker.local_steps.run import Run
+from paramserver.worker.local_steps.settings import USUAL_OUTER, Settings
+from paramserver.worker.types.tensors import Array
+
+__all__ = ["DiLoCo", "set_weights"]
+
+log = logging.getLogger("paramserver.diloco")
+
+
+class DiLoCo(keras.callbacks.Callback):
+    """Exchanges the weights of a Keras model in rounds while `fit` trains it with its own optimizer.
+
+    The callback joins the run when the first epoch begins, sets the model to the run's weights, and leaves when `fit`
+    ends. Non-trainable weights, such as the statistics of batch normalization, are averaged too.
+
+    Example:
+        ```python
+        diloco = paramserver.keras.DiLoCo(name="run1", sync_every=100, rounds=20)
+        model.fit(x, y, epochs=1000, callbacks=[diloco])
+        ```
+    """
+
+    def __init__(
+        self,
+        *,
+        name: str,
+        servers: str | Sequence[str] | Client | None = None,
+        sync_every: int = 500,
+        rounds: int | None = None,
+        outer: OptimizerSpec | None = None,
+        codec: str = "bf16",
+        fragments: int = 1,
+        delay: int = 0,
+        alpha: float = 0.0,
+        min_workers: int = 1,
+        grace: float = 1.0,
+        weight: int | None = None,
+        late: str = "drop",
+        timeout: float | None = None,
+        **options: Any,
+    ) -> None:
+        """Check the options. Those that are not listed here are the same as for `paramserver.torch.DiLoCo`.
+
+        Args:
+            name: The name of the run.
+            sync_every: The number of batches between two exchanges of a weight.
+            rounds: Stop `fit` when the run has completed this many rounds. None trains for all epochs.
+
+        Raises:
+            InvalidArgument: An option is not valid.
+        """
+        super().__init__()
+        if rounds is not None and (isinstance(rounds, bool) or not isinstance(rounds, int) or rounds < 1):
+            raise InvalidArgument(f"rounds {rounds!r}", "expected a whole number from 1, or None")
+        self._settings = Settings(
+            name=name,
+            sync_every=sync_every,
+            outer=USUAL_OUTER if outer is None else outer,
+            codec=codec,
+            fragments=fragments,
+            delay=delay,
+            alpha=alpha,
+            min_workers=min_workers,
+            grace=grace,
+            weight=weight,
+            late=late,
+            timeout=timeout,
+            options=options,
+        )
+        self._servers, self._rounds = servers, rounds
+        self._run: Run | None = None
+        self._joined = self._was_complete = False
+        self._batches = 0
+        """Of the current epoch."""
+
+    @property
+    def round(self) -> int:
+        """The number of rounds that the run has completed; 0 before the first epoch begins."""
+        return 0 if self._run is None else self._run.round
+
+    @property
+    def global_step(self) -> int:
+        """The position of the run in batches, from which a restarted worker can continue its schedule."""
+        return 0 if self._run is None else self._run.global_step
+
+    @property
+    def _complete(self) -> bool:
+        return self._rounds is not None and self.round >= self._rounds
+
+    def on_train_begin(self, logs: Any = None) -> None:
+        self.close()  # Keras does not call on_train_end after an exception
+
+    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+        self._batches = 0
+        if self._joined:
+            return
+        # Joining only now lets other callbacks, such as BackupAndRestore, load weights first.
+        model = self.model
+        if model.steps_per_execution > self._settings.sync_every:
+            raise InvalidArgument(
+                f"steps_per_execution {model.steps_per_execution} exceeds sync_every {self._settings.sync_every}",
+                "compile the model with fewer steps per execution",
+            )
+        replica = _Replica(model)
+        self._run = run = Run(
+            self._settings,
+            self._servers,
+            replica,
+            Group(),
+            before_exchange=lambda: replica.check_exchanged(run.exchanged),
+            after_reset=self._reset_optimizer,
+            network=model,
+            hyperparameters=_hyperparameters(model),
+        )
+        self._joined, self._was_complete = True, self._complete
+        if self._rounds is not None:
+            try:
+                run.stop_at(self._rounds)
+            except FailedPrecondition:
+                self.close()
+                raise
+
+    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+        run = self._run
+        assert run is not None
+        # With steps_per_execution, Keras reports the last execution of an epoch as a full one.
+        done = min(batch + 1, self.params.get("steps") or batch + 1)
+        for _ in range(done - self._batches):
+            if run.acts_next:
+                self.model  # noqa: B018 - on JAX, this property copies the training state into the variables
+            run.stepped()
+        self._batches = done
+        if self._complete:
+            self.model.stop_training = True
+
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        # In on_train_end, an exchange could overwrite the weights that EarlyStopping has just restored.
+        if self._run is not None and (self.model.stop_training or epoch + 1 == self.params.get("epochs")):
+            self._run.drain()
+
+    def on_train_end(self, logs: Any = None) -> None:
+        try:
+            if self._joined and self._run is not None:
+                self._run.drain()
+                if not self._was_complete and not self._run.exchanges:
+                    log.warning(
+                        "fit() ended before the first exchange, so the run %r has learned nothing from it and the next "
+                        "fit() starts over; train for more than sync_every=%d batches",
+                        self._settings.name,
+                        self._settings.sync_every,
+                    )
+                if self._was_complete:
+                    self.reset()  # Keras stops only after a batch, which must not change the run's result
+        finally:
+            self.close()
+
+    def reset(self) -> None:
+        """Discard the batches since the last exchange, and continue from the run's weights.
+
+        Raises:
+            FailedPrecondition: The callback has not joined the run.
+        """
+        if not self._joined or self._run is None:
+            raise FailedPrecondition("reset() was called outside fit()", "the next fit() starts from the run's weights")
+        self.model  # noqa: B018 - as above
+        self._run.reset()
+
+    def _reset_optimizer(self) -> None:
+        for variable in self.model.optimizer.variables:
+            if "float" in variable.dtype and not np.isfinite(_values(variable)).all():
+                variable.assign(keras.ops.zeros(variable.shape, variable.dtype))
+
+    def close(self) -> None:
+        """Leave the run. `fit` does this when it ends without an exception."""
+        if self._joined and self._run is not None:
+            self._run.close()
+            self._reset_optimizer()  # after NonFinite, the next fit() must not inherit the moments
+        self._joined = False
+
+
+def set_weights(model: keras.Model, weights: Mapping[str, Any]) -> None:
+    """Set a built model to the weights of a run.
+
+    Args:
+        model: A model with the layers of the one that was trained.
+        weights: What `Subscriber.pull` returns, or the contents of a file of `paramserver model save --weights-only`.
+
+    Raises:
+        InvalidArgument: The weights belong to another model. The model is unchanged.
+    """
+    replica = _Replica(model)
+    shapes = {name: entry.shape for name, entry in replica.entries.items()}
+    wrong = [name for name in weights if shapes.get(name) != tuple(weights[name].shape)]
+    wrong += [name for name, entry in replica.entries.items() if entry.role is Role.TRAINED and name not in weights]
+    if wrong:
+        raise InvalidArgument(f"the weights do not fit the model: {listed(wrong, ', ')}", "build the same layers")
+    for name in weights:
+        replica.write(name, np.asarray(weights[name]))
+
+
+class _Replica:
+    """Weights are named by their position, because Keras numbers the names of layers differently in each process."""
+
+    def __init__(self, model: keras.Model) -> None:
+        if not model.built:
+            raise InvalidArgument("the model is not built", "begin it with keras.Input, or call model.build()")
+        self._model = model
+        self._variables = {f"{position}.{one.name}": one for position, one in enumerate(model.weights)}
+        frozen = {id(one) for layer in model._flatten_layers() if not layer.trainable for one in layer.weights}
+        self.entries: dict[str, Entry] = {}
+        for name, one in self._variables.items():
+            role = Role.TRAINED if one.trainable else Role.FROZEN if id(one) in frozen else Role.BUFFER
+            if role is Role.TRAINED and one.dtype not in ("float32", "bfloat16", "float16"):
+                raise InvalidArgument(f"weight {one.path!r}: expected float32, bfloat16 or float16, not {one.dtype}")
+            if 0 not in one.shape:
+                self.entries[name] = Entry(tuple(one.shape), role)
+
+    def check_exchanged(self, exchanged: set[str]) -> None:
+        """Raises FailedPrecondition."""
+        for name in self.entries.keys() - exchanged:
+            if self._variables[name].trainable:
+                raise FailedPrecondition(
+                    f"weight {self._variables[name].path!r} was unfrozen, but the run does not exchange it",
+                    "unfreeze it before fit(), and use a new name for the run",
+                )
+
+    def read(self, name: str) -> npt.NDArray[Any]:
+        return _values(self._variables[name])
+
+    def write(self, name: str, values: Array | None) -> None:
+        variable = self._variables[name]
+        variable.assign(keras.ops.cast(np.array(values), variable.dtype))  # a copy: JAX may keep the memory
+
+    def round_to_dtype(self, name: str, values: Array) -> None:
+        if (dtype := self._variables[name].dtype) != "float32":
+            values[...] = _rounded(values, dtype)
+
+    def fingerprint(self, name: str) -> bytes:
+        values = self.read(name)
+        return digest([(_rounded(values, "bfloat16") if values.dtype.kind == "f" else values).tobytes()])
+
+
+def _hyperparameters(model: keras.Model) -> dict[str, object]:
+    config = model.optimizer.get_config()
+    numbers = {key: value for key, value in config.items() if isinstance(value, int | float)}
+    return {"the optimizer": type(model.optimizer).__name__, **numbers}
+
+
+def _values(variable: Any) -> npt.NDArray[Any]:
+    return np.array(variable.numpy(), np.float32 if "float" in variable.dtype else np.int64)
+
+
+def _rounded(values: Array, dtype: str) -> Array:
+    return np.asarray(keras.ops.convert_to_numpy(keras.ops.cast(keras.ops.cast(values, dtype), "float32")))

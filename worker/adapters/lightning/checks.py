@@ -1,0 +1,86 @@
+"""Rejects the Trainer settings that would train differently from DDP, or that a restart could not repeat."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import lightning.pytorch as pl
+from lightning.pytorch.utilities.model_helpers import is_overridden
+from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
+
+from paramserver.worker.api.client import Client
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound
+from paramserver.worker.types.consistency import LINEARIZABLE
+
+log = logging.getLogger("paramserver")
+
+_CLIP = "set Trainer(gradient_clip_val=...), which clips the mean gradient by its norm"
+_TUNE = "run the Tuner with another strategy first"
+_AVERAGE = "average saved checkpoints after training"
+_CALLBACKS = {
+    "BatchSizeFinder": _TUNE,
+    "LearningRateFinder": _TUNE,
+    "StochasticWeightAveraging": _AVERAGE,
+    "WeightAveraging": _AVERAGE,
+    "ModelPruning": "prune the module before or after fit()",
+}
+"""By name, because older versions of Lightning lack some of them."""
+
+
+def unsupported(what: str, hint: str) -> InvalidArgument:
+    return InvalidArgument(f"ParamServerStrategy does not support {what}", hint)
+
+
+def check_fit(trainer: pl.Trainer) -> None:
+    """Raises InvalidArgument for a setting that cannot work, and warns about state that a restart loses."""
+    module = trainer.lightning_module
+    if not module.automatic_optimization:
+        hint = "return one optimizer, with several parameter groups if needed, and use automatic optimization"
+        raise unsupported("manual optimization or several optimizers", hint)
+    if is_overridden("configure_gradient_clipping", module):
+        raise unsupported("configure_gradient_clipping(), because no rank has the mean gradient", _CLIP)
+    check_clipping(trainer, trainer.gradient_clip_val or 0, trainer.gradient_clip_algorithm)
+    if trainer.strategy._layer_sync is not None:
+        raise unsupported("sync_batchnorm=True", "remove it; all ranks receive the statistics of rank 0")
+    if getattr(trainer, "_val_check_time_interval", None) is not None:
+        raise unsupported("a val_check_interval in units of time", "pass a number of batches")
+    if is_param_in_hook_signature(module.training_step, "dataloader_iter", explicit=True):
+        raise unsupported("training_step(dataloader_iter)", "take the batch as the argument")
+    if trainer.fast_dev_run:
+        raise unsupported("fast_dev_run, because its steps would remain on the servers", "use another strategy for it")
+    for callback in trainer.callbacks:
+        for kind in type(callback).__mro__:
+            if kind.__name__ in _CALLBACKS:
+                raise unsupported(f"the callback {type(callback).__name__}", _CALLBACKS[kind.__name__])
+    for owner, parent in ((module, pl.LightningModule), *((one, pl.Callback) for one in trainer.callbacks)):
+        if is_overridden("on_load_checkpoint", owner, parent):
+            log.warning(
+                "a restart does not call %s.on_load_checkpoint(); keep the state that training depends on in a buffer "
+                "or in the state_dict() of a callback",
+                type(owner).__name__,
+            )
+
+
+def check_clipping(trainer: pl.Trainer, value: float, algorithm: Any) -> None:
+    """Raises InvalidArgument unless this is the clipping that the servers apply."""
+    if value > 0 and algorithm == "value":
+        raise unsupported("gradient_clip_algorithm='value'", _CLIP)
+    if value != (trainer.gradient_clip_val or 0):
+        raise unsupported(f"clip_gradients(gradient_clip_val={value})", _CLIP)
+
+
+def check_checkpoint(client: Client, name: str, path: object, step: int) -> None:
+    """Raises FailedPrecondition unless the servers are at the checkpoint's step. This creates no model."""
+    try:
+        with client.model(name) as reader:
+            current = min(reader.pull(consistency=LINEARIZABLE).versions)
+    except NotFound:
+        current = 0
+    if step != current:
+        raise FailedPrecondition(
+            f"ckpt_path {str(path)!r} is of step {step}, which is {'older' if step < current else 'newer'} than model "
+            f"{name!r} at step {current} on the servers",
+            "remove ckpt_path to resume from the servers; to start from the file's weights, use "
+            "load_from_checkpoint() and a new model name",
+        )

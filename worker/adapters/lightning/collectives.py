@@ -1,0 +1,125 @@
+"""Lightning's collective operations, built on `Model.gather` so that a rank can restart alone.
+
+Each call has a key that names its place in the script, and a restarted rank receives the stored result of a call that
+it repeats. Calls within the training loop use the trained model, which keeps them for as long as their step can be
+repeated. Every restart also repeats the calls outside that loop, so those use a second model that never makes a step
+and therefore keeps them all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from lightning.fabric.utilities.apply_func import apply_to_collection
+
+from paramserver.numerics.optimizers import sgd
+from paramserver.worker.adapters.pytorch.connection import Connection, once_free
+from paramserver.worker.adapters.pytorch.settings import RESTART_TIMEOUT_S
+from paramserver.worker.api.client import Client
+from paramserver.worker.api.model import Model
+from paramserver.worker.errors import FailedPrecondition
+
+log = logging.getLogger("paramserver")
+
+SUFFIX = ".lightning"
+_ON_DEVICE = "paramserver.on_device"
+
+_calls: Counter[tuple[str, str]] = Counter()
+"""By model and place: the calls outside the training loop. All Trainers of a process share the count."""
+
+
+class Collectives:
+    def __init__(
+        self, name: str, servers: str | Sequence[str] | Client | None, rank: int, ranks: int, timeout: float | None
+    ) -> None:
+        self._name, self._servers, self._rank, self._ranks, self._timeout = name, servers, rank, ranks, timeout
+        self._model: Model | None = None
+        self._step_calls: Counter[str] = Counter()
+
+    @contextlib.contextmanager
+    def connected(self) -> Iterator[Client]:
+        """Hold this rank of the second model. Without this, each call connects for its own duration."""
+        with contextlib.closing(Connection(self._servers, self._timeout, RESTART_TIMEOUT_S)) as connection:
+            with once_free(lambda: self._open(connection.client)) as self._model:
+                try:
+                    yield connection.client
+                finally:
+                    self._model = None
+
+    def _open(self, client: Client) -> Model:
+        return client.model(
+            self._name + SUFFIX,
+            {"unused": (1,)},
+            optimizer=sgd(1.0),
+            initial={"unused": np.zeros(1, np.float32)} if self._rank == 0 else None,
+            rank=self._rank,
+            ranks=self._ranks,
+            timeout=self._timeout,
+        )
+
+    def begin_step(self) -> None:
+        self._step_calls.clear()
+
+    def within_step(self, model: Model, place: str, value: Any) -> list[Any]:
+        """The values of all ranks for a call in the training loop."""
+        self._step_calls[place] += 1
+        return self._gather(model, f"{place}/{self._step_calls[place]}", value)
+
+    def outside_steps(self, place: str, value: Any) -> list[Any]:
+        """The values of all ranks for any other call."""
+        _calls[self._name, place] += 1
+        with self.connected() if self._model is None else contextlib.nullcontext():
+            assert self._model is not None
+            return self._gather(self._model, f"{place}/{_calls[self._name, place]}", value)
+
+    def _gather(self, model: Model, key: str, value: Any) -> list[Any]:
+        values = model.gather(value, step=model.step, key=key, timeout=self._timeout)
+        if len(values) != self._ranks:
+            raise FailedPrecondition(
+                f"only the ranks {values.ranks} of model {model.name!r} made the collective call {key!r}",
+                "make the same collective calls on every rank",
+            )
+        return list(values)
+
+    def check_repeated(self, own: Any, stored: Any, *, strict: bool) -> None:
+        """Report a stored value that differs from this rank's. `strict`: raise FailedPrecondition, do not warn."""
+        own = apply_to_collection(own, torch.Tensor, lambda tensor: tensor.detach().cpu())
+        if _similar(own, stored):
+            return
+        cause = f"a collective call of {self._name!r} repeats a call of an earlier run and uses the stored value "
+        cause += f"{stored!r:.200} instead of {own!r:.200}"
+        if strict:
+            raise FailedPrecondition(cause, "to evaluate other data or code, use a strategy with a new name")
+        log.warning("%s", cause)
+
+
+def with_devices(value: Any) -> Any:
+    """The value of a broadcast, which also records which of its tensors are not on the CPU, if any."""
+    marks: list[bool] = []
+    apply_to_collection(value, torch.Tensor, lambda tensor: marks.append(not tensor.is_cpu))
+    return {_ON_DEVICE: marks, "value": value} if any(marks) else value
+
+
+def on_device(received: Any, device: torch.device) -> Any:
+    """The value that was given to `with_devices`. The tensors that were not on the sender's CPU are on `device`."""
+    if not (isinstance(received, dict) and _ON_DEVICE in received):
+        return received
+    marks = iter(received[_ON_DEVICE])
+    return apply_to_collection(received["value"], torch.Tensor, lambda one: one.to(device) if next(marks) else one)
+
+
+def _similar(own: Any, stored: Any) -> bool:
+    if not (isinstance(own, torch.Tensor) and isinstance(stored, torch.Tensor)):
+        try:
+            return repr(own) == repr(stored) or bool(own == stored)
+        except (ValueError, RuntimeError):  # containers of arrays have no single truth value
+            return False
+    if own.shape != stored.shape or own.dtype != stored.dtype:
+        return False
+    return torch.allclose(own, stored, rtol=1e-3 * own.is_floating_point(), atol=1e-6, equal_nan=True)

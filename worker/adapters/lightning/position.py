@@ -1,0 +1,72 @@
+"""Returns an ordinary DataLoader to a position within an epoch, by fetching the earlier batches again."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+
+from paramserver.worker.adapters.pytorch.state.stateful import random_state, set_random_state
+from paramserver.worker.errors import FailedPrecondition
+
+log = logging.getLogger("paramserver")
+
+
+class DataPosition:
+    """Keeps the random states that decide the order of an epoch and the seeds of the loader's processes."""
+
+    def __init__(self, trainer: pl.Trainer) -> None:
+        self._trainer = trainer
+        self._loaders: list[Any] = []
+        self.state: dict[str, Any] = {}
+
+    def loader_added(self, loader: object) -> None:
+        """Lightning creates the first iterator right after it has prepared the loaders."""
+        self._loaders.append(loader)
+        self._mark(self._loaders)
+
+    def before_iterator(self) -> None:
+        self._loaders.clear()
+        self._mark(self._trainer.fit_loop._combined_loader.flattened)
+
+    def _mark(self, loaders: list[Any]) -> None:
+        self.state = {"iterator": random_state(), "generators": [one.get_state() for one in _generators(loaders)]}
+
+    def before_fetch(self, fetcher: Any) -> None:
+        if "first" not in self.state:
+            self.state["first"] = random_state()  # a RandomSampler draws its seed in the first fetch
+        if fetcher.length is None:
+            self.state["last"] = random_state()  # without a length, Lightning fetches one batch ahead
+
+    def restore(self, state: dict[str, Any], fetcher: Any, batches: int) -> None:
+        """Skip `batches`. This changes the global random state. Raises FailedPrecondition if there are fewer."""
+        loaders = self._trainer.fit_loop._combined_loader.flattened
+        if any(getattr(loader, "persistent_workers", False) for loader in loaders):
+            log.warning("with persistent_workers=True, random augmentations differ after a restart")
+        self.state = state
+        for generator, stored in zip(_generators(loaders), state["generators"], strict=True):
+            generator.set_state(stored)
+        set_random_state(state["iterator"])
+        iter(fetcher)
+        for index in range(batches):
+            if index == 0:
+                set_random_state(state["first"])
+            elif index == batches - 1 and "last" in state:
+                set_random_state(state["last"])
+            next(fetcher, None)
+            if fetcher.done:
+                raise FailedPrecondition(
+                    f"the run resumes after batch {batches} of its epoch, but the loader has only {index + 1} batches",
+                    "resume with the same data and batch size, or use a new model name",
+                )
+
+
+def _generators(loaders: list[Any]) -> list[torch.Generator]:
+    owners = []
+    for loader in loaders:
+        sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
+        wrapped = getattr(getattr(sampler, "dataset", None), "_sampler", None)  # of a DistributedSamplerWrapper
+        owners += [loader, sampler, wrapped]
+    return [one.generator for one in owners if isinstance(getattr(one, "generator", None), torch.Generator)]

@@ -1,0 +1,208 @@
+"""The process group that `init_process_group("paramserver")` creates. Every operation is an all-gather through the
+servers, followed by the same computation on every rank."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from datetime import timedelta
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from paramserver.worker.adapters.pytorch.collectives import NAME, unsupported
+from paramserver.worker.adapters.pytorch.collectives.exchange import Exchange, check_size
+from paramserver.worker.adapters.pytorch.settings import RESTART_TIMEOUT_S
+from paramserver.worker.api import model_steps
+from paramserver.worker.environment import LAUNCH, rank_from_environment
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+_REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "SUM": torch.add,
+    "AVG": torch.add,
+    "PRODUCT": torch.mul,
+    "MIN": torch.minimum,
+    "MAX": torch.maximum,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
+
+_exchanges: dict[tuple[str, int], Exchange] = {}
+"""By launch and rank. The calls are counted across `destroy_process_group`, so that none gets an earlier value."""
+
+
+def _described(tensors: Sequence[Tensor]) -> str:
+    return ", ".join(f"{str(one.dtype).removeprefix('torch.')}{list(one.shape)}" for one in tensors)
+
+
+def _deliver(outputs: Sequence[Tensor], values: Sequence[Tensor]) -> dist.Work:
+    """Copy the values into the outputs, and return a completed work."""
+    if [(one.numel(), one.dtype) for one in outputs] != [(one.numel(), one.dtype) for one in values]:
+        raise InvalidArgument(f"the output of a collective call is {_described(outputs)}, not {_described(values)}")
+    for output, value in zip(outputs, values, strict=True):
+        output.detach().copy_(value.reshape(output.shape))
+    future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
+    future.set_result(list(outputs))
+    return torch._C._distributed_c10d._create_work_from_future(future)
+
+
+def _rejects(what: str) -> Callable[..., NoReturn]:
+    def reject(*_: Any, **__: Any) -> NoReturn:
+        raise unsupported(what)
+
+    return reject
+
+
+class ServerGroup(dist.ProcessGroup):
+    """The method names are those that `torch.distributed` calls. Each call is complete when it returns."""
+
+    def __init__(self, rank: int, size: int, exchange: Exchange | None) -> None:
+        """`exchange` is None for a group of only some ranks."""
+        super().__init__(rank, size)
+        self.exchange = exchange
+        self._name = self._description = ""
+
+    def getBackendName(self) -> str:
+        return NAME
+
+    def shutdown(self) -> None:
+        if self.exchange is not None:
+            self.exchange.close()
+
+    # The base class keeps these in backends for devices, which this group does not have.
+    group_name = property(lambda self: self._name)
+    group_desc = property(lambda self: self._description)
+
+    def _set_group_name(self, name: str) -> None:
+        self._name = name
+
+    def _set_group_desc(self, description: str) -> None:
+        self._description = description
+
+    def _get_backend(self, device: torch.device) -> ServerGroup:
+        return self
+
+    supports_splitting = supports_coalescing = False
+
+    def _all(self, operation: str, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+        if self.exchange is None:
+            raise unsupported("a group of only some ranks")
+        return self.exchange.all_gather(operation, list(tensors))
+
+    def _reduced(self, operation: str, tensors: Sequence[Tensor], options: Any) -> list[Tensor]:
+        op = dist.ReduceOp(dist.ReduceOp.SUM) if options is None else options.reduceOp
+        name = next((one for one in _REDUCTIONS if op == getattr(dist.ReduceOp, one)), None)
+        if name is None:
+            raise unsupported("ReduceOp.PREMUL_SUM")
+        found = self._all(f"{operation}({name}) of {_described(tensors)}", tensors)
+        results = [functools.reduce(_REDUCTIONS[name], values) for values in zip(*found, strict=True)]
+        return [(one / len(found)).to(one.dtype) for one in results] if name == "AVG" else results
+
+    def barrier(self, opts: Any = None) -> dist.Work:
+        self._all("barrier", [])
+        return _deliver([], [])
+
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> dist.Work:
+        return _deliver(tensors, self._reduced("all_reduce", tensors, opts))
+
+    allreduce_coalesced = allreduce
+
+    def reduce(self, tensors: list[Tensor], opts: Any) -> dist.Work:
+        results = self._reduced(f"reduce to rank {opts.rootRank} ", tensors, opts)
+        return _deliver(tensors, results) if self.rank() == opts.rootRank else _deliver([], [])
+
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> dist.Work:
+        operation = f"broadcast of {_described(tensors)} from rank {opts.rootRank}"
+        check_size(operation, tensors)
+        return _deliver(tensors, self._all(operation, tensors if self.rank() == opts.rootRank else [])[opts.rootRank])
+
+    def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> dist.Work:
+        return _deliver(outputs[0], [one for (one,) in self._all("all_gather", inputs)])
+
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
+        found = self._all(f"all_gather of {_described([tensor])}", [tensor])
+        return _deliver([output], [torch.stack([one for (one,) in found])])
+
+    def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> dist.Work:
+        found = self._all(f"gather of {_described(inputs)} to rank {opts.rootRank}", inputs)
+        return _deliver(outputs[0], [one for (one,) in found]) if self.rank() == opts.rootRank else _deliver([], [])
+
+    def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> dist.Work:
+        operation = f"scatter of {_described(outputs)} from rank {opts.rootRank}"
+        check_size(operation, outputs * self.size())
+        found = self._all(operation, inputs[0] if self.rank() == opts.rootRank else [])
+        return _deliver(outputs, [found[opts.rootRank][self.rank()]])
+
+    def reduce_scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None) -> dist.Work:
+        return _deliver(outputs, [self._reduced("reduce_scatter", inputs[0], opts)[self.rank()]])
+
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
+        (result,) = self._reduced("reduce_scatter", [tensor], opts)
+        return _deliver([output], [result.reshape(self.size(), -1)[self.rank()]])
+
+    _allgather_base, _reduce_scatter_base = all_gather_single, reduce_scatter_single  # their names in older PyTorch
+
+    send = _rejects("send")
+    recv = recv_anysource = _rejects("recv")
+    alltoall = alltoall_base = all_to_all_single = _rejects("all_to_all")
+    allgather_coalesced = allgather_into_tensor_coalesced = _rejects("all_gather_coalesced")
+    all_gather_single_coalesced = _rejects("a functional or coalesced all_gather")
+    reduce_scatter_single_coalesced = _rejects("a functional or coalesced reduce_scatter")
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+    _start_coalescing = _rejects("coalescing")
+
+
+class _NoStore(dist.Store):
+    """The ranks meet on the servers. Another backend would wait forever in a store that the ranks do not share."""
+
+    set = get = add = wait = check = compare_set = delete_key = append = multi_get = multi_set = _rejects(
+        "the process group's store, which a group of another backend also needs,"
+    )
+
+
+_STORE = _NoStore()
+
+
+def _create(options: Any, _: Any) -> ServerGroup:
+    rank, size = options.group_rank, options.group_size
+    if dist.is_initialized():  # new_group()
+        world = dist.group.WORLD
+        whole = isinstance(world, ServerGroup) and (rank, size) == (world.rank(), world.size())
+        return ServerGroup(rank, size, world.exchange if whole else None)
+    if not (launch := os.environ.get(LAUNCH)):
+        raise FailedPrecondition(
+            f'the "{NAME}" backend of torch.distributed needs {LAUNCH}, which is not set',
+            "start the script with `paramserver launch`, and without --process-group",
+        )
+    exchange = _exchanges.setdefault((launch, rank), Exchange(launch, rank, size))
+    default = options.timeout == dist.constants.default_pg_timeout
+    exchange.timeout = RESTART_TIMEOUT_S if default else options.timeout / timedelta(seconds=1)
+    if _observe not in model_steps.observers:
+        model_steps.observers.append(_observe)
+    return ServerGroup(rank, size, exchange)
+
+
+def _observe(event: str, steps: model_steps.Steps, number: int) -> None:
+    if isinstance(world := dist.group.WORLD, ServerGroup) and world.exchange is not None:
+        world.exchange.observe(event, steps, number)
+
+
+def register() -> None:
+    """Register the backend. PyTorch creates its store before the backend, on rank 0 and with all ranks at once. A rank
+    that restarts alone cannot do that, so this also wraps that rendezvous, and skips it for this backend only."""
+    rendezvous = dist.distributed_c10d.rendezvous
+
+    @functools.wraps(rendezvous)
+    def meet(url: str, rank: int = -1, world_size: int = -1, **options: Any) -> Iterator[tuple[dist.Store, int, int]]:
+        if sys._getframe(1).f_locals.get("backend") != NAME:
+            return rendezvous(url, rank, world_size, **options)
+        given = (None if one < 0 else one for one in (rank, world_size))
+        return iter([(_STORE, *rank_from_environment(next(given), next(given)))])
+
+    dist.distributed_c10d.rendezvous = meet
+    dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])

@@ -1,0 +1,238 @@
+"""Exchanges the tensors of a collective call through the servers, as one or more gathers (S18 gathers-are-final).
+
+Each rank sends a description of its call with its tensors. A result is used only if all ranks made the same operation,
+and if the value that is stored for this rank came from the same lines of the script.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import linecache
+import os
+import sys
+import threading
+from dataclasses import replace
+from types import FrameType
+from typing import Any
+
+import numpy as np
+import torch
+
+from paramserver.numerics.optimizers import sgd
+from paramserver.wire.records import GATHER_BYTES_MAX, STATE_BYTES_MAX
+from paramserver.worker.adapters.pytorch.collectives import unsupported
+from paramserver.worker.adapters.pytorch.collectives.places import Ambiguous, Place, Places
+from paramserver.worker.adapters.pytorch.connection import once_free
+from paramserver.worker.adapters.pytorch.settings import RESTART_TIMEOUT_S
+from paramserver.worker.api import plain_data
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.api.model_gather import gather_once
+from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.environment import SESSION
+from paramserver.worker.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    ParameterServerError,
+)
+
+BYTES_MAX = 1 << 20
+"""The size of one rank's tensors in one call."""
+PREFIX = "torch.distributed."
+_HEADER_BYTES = 1024
+_RANKS_WITH_FULL_PIECES = 64
+"""With more ranks, the servers limit the size of all values of a gather together."""
+_DESCRIPTION_MAX = 300
+_AMBIGUOUS = "ambiguous"
+"""The key of the record that makes the error of an ambiguous call outlast a restart."""
+_LOOP = "no call, because its training loop began"
+_SAME_CALLS = "make the same calls in the same order on every rank, also after a restart"
+_LIBRARIES = {
+    "torch.nn.parallel.distributed": "DistributedDataParallel",
+    "torch.distributed.fsdp": "FSDP",
+    "torch.nn.modules._functions": "SyncBatchNorm",
+}
+
+
+def check_size(operation: str, tensors: list[torch.Tensor]) -> None:
+    """Raises InvalidArgument."""
+    if (size := sum(one.numel() * one.element_size() for one in tensors)) > BYTES_MAX:
+        _call_site()  # a library that is not supported is the more useful error
+        raise InvalidArgument(
+            f'{operation} of {size} bytes exceeds the limit of {BYTES_MAX} bytes of the "paramserver" backend',
+            "reduce the value on each rank first, or use a file; DistributedOptimizer already synchronizes the weights",
+        )
+
+
+def _call_site() -> dict[str, str]:
+    """Digests of the current stack: "site" of its line numbers, and "code" of their text, which survives edits of other
+    lines. Raises FailedPrecondition if the stack contains a library that needs another backend."""
+    lines, texts = [], []
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        for prefix, library in _LIBRARIES.items():
+            if module.startswith(prefix):
+                raise unsupported(library)
+        lines.append((frame.f_code.co_name, frame.f_lineno))
+        if not module.startswith(("torch.", "paramserver.")):  # an upgrade must not change the digest
+            texts.append(linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0).strip())
+        frame = frame.f_back
+    return {"site": _digest(ascii(lines).encode()), "code": _digest(ascii(texts).encode())}
+
+
+class Exchange:
+    """The collective calls of one rank in one launch. It connects when it is first used, also after `close`."""
+
+    def __init__(self, launch: str, rank: int, ranks: int) -> None:
+        self.timeout = RESTART_TIMEOUT_S
+        self._launch, self._rank, self._ranks = launch, rank, ranks
+        self._places = Places()
+        self._lock = threading.RLock()
+        self._closing = contextlib.ExitStack()
+        self._piece = GATHER_BYTES_MAX * _RANKS_WITH_FULL_PIECES // max(ranks, _RANKS_WITH_FULL_PIECES) - _HEADER_BYTES
+        self._client: Client | None = None
+        self._models: dict[str, Model] = {}
+
+    def close(self) -> None:
+        with self._lock:
+            self._client, self._models = None, {}
+            self._closing.close()
+
+    def observe(self, event: str, steps: Steps, number: int) -> None:
+        """Follow an event of `model_steps.observers`."""
+        spec = steps.description.spec
+        if event == "push":
+            self._places.observe(event, steps, number)
+        elif spec.ranks == self._ranks:
+            if self._places.in_set_up:
+                # A restarted rank that makes an additional set-up call finds this value, and does not wait.
+                with contextlib.suppress(Ambiguous):
+                    self._gather(self._places.next(""), 0, self._entry({"site": ""}, _LOOP, b""), "the first step")
+            if event == "end" and steps.step == number and not spec.mode.asynchronous:
+                # This ends the wait of ranks in a call of the last step that a restarted rank has skipped.
+                gather_once(steps, None, number, "dist/end", self.timeout)
+            self._places.observe(event, steps, number)
+
+    def all_gather(self, operation: str, tensors: list[torch.Tensor]) -> list[list[torch.Tensor]]:
+        """The tensors of every rank, on the CPU. `operation` describes the call, and must be equal on all ranks.
+
+        Raises:
+            InvalidArgument: the tensors are too large or not dense.
+            FailedPrecondition: the ranks made different calls, or a restart could confuse this call with another.
+            DeadlineExceeded: a rank did not make the call. The error names it.
+        """
+        check_size(operation, tensors)
+        site, operation = _call_site(), operation[:_DESCRIPTION_MAX]
+        data = plain_data.dumps(tensors, f"the input of {operation}", 2 * BYTES_MAX)
+        with self._lock:
+            place, own = self._next(operation, site["site"]), self._entry(site, operation, data)
+            entries = self._gather(place, 0, own, operation)
+            if self._is_outdated(own, entries):
+                place = replace(place, key=f"{place.key}/{_digest(self._launch.encode())[:8]}")
+                entries = self._gather(place, 0, own, operation)
+            self._check(place, site["site"], operation, entries)
+            pieces = [[entry["data"] for entry in entries]]
+            for start in range(self._piece, max(entry["size"] for entry in entries), self._piece):
+                if len(pieces) == 1 and entries[self._rank]["digest"] != own["digest"]:
+                    data = b""  # the pieces of two processes must not be mixed
+                pieces.append(self._gather(place, start, data[start : start + self._piece], operation))
+        found = [b"".join(own) for own in zip(*pieces, strict=True)]
+        for rank, entry in enumerate(entries):
+            if len(found[rank]) != entry["size"]:
+                raise FailedPrecondition(
+                    f"rank {rank} was restarted during {operation}, {place.description}, and then had another value",
+                    f"make the value reproducible, or keep it below {self._piece} bytes",
+                )
+        return [plain_data.loads(one) for one in found]
+
+    def _is_outdated(self, own: dict[str, Any], entries: list[dict[str, Any]]) -> bool:
+        """Whether an earlier launch has stored another call in this place, because the script was edited since."""
+        if all(entry["launch"] == self._launch for entry in entries):
+            return False
+        edited = own["operation"] != "barrier" and entries[self._rank]["code"] != own["code"]
+        return edited or any(entry["operation"] != own["operation"] for entry in entries)
+
+    def _entry(self, site: dict[str, str], operation: str, data: bytes) -> dict[str, Any]:
+        call = {"launch": self._launch, **site, "operation": operation}
+        return call | {"size": len(data), "digest": _digest(data), "data": data[: self._piece]}
+
+    def _next(self, operation: str, site: str) -> Place:
+        try:
+            return self._places.next(site)
+        except Ambiguous as error:
+            cause = f"a restarted rank could not tell {operation} from other calls: {error}"
+        steps = steps_of(self._model(None))
+        steps.result(steps.put_record(_AMBIGUOUS, plain_data.dumps(cause, _AMBIGUOUS, STATE_BYTES_MAX), self.timeout))
+        raise FailedPrecondition(cause)
+
+    def _check(self, place: Place, site: str, operation: str, entries: list[dict[str, Any]]) -> None:
+        own = entries[self._rank]
+        if own["operation"] != operation or (own["launch"] == self._launch and own["site"] != site):
+            raise FailedPrecondition(
+                f"rank {self._rank} makes {operation} as {place.description}, but before its restart it made "
+                f"{own['operation']}{' from another line' * (own['operation'] == operation)}",
+                _SAME_CALLS,
+            )
+        for rank, entry in enumerate(entries):
+            if entry["operation"] != operation:
+                raise FailedPrecondition(
+                    f"rank {self._rank} makes {operation} as {place.description}, but rank {rank} made "
+                    f"{entry['operation']}",
+                    _SAME_CALLS,
+                )
+
+    def _gather(self, place: Place, start: int, value: Any, operation: str) -> list[Any]:
+        steps = place.steps or steps_of(self._model(place.model))
+        try:
+            values = gather_once(steps, value, place.step, f"{place.key}/{start}", self.timeout)
+        except DeadlineExceeded as error:
+            raise DeadlineExceeded(f"{operation}, {place.description}: {error.cause}", _SAME_CALLS) from None
+        if absent := sorted(set(range(self._ranks)) - set(values.ranks)):
+            raise FailedPrecondition(
+                f"the ranks {absent} left the run or were restarted past {operation}, {place.description}",
+                "call optimizer.track() before the loop, so that a restarted rank repeats the end of its last step; "
+                "if you have edited this call since the last launch, resume once with the old code",
+            )
+        return list(values)
+
+    # --- the models that keep the calls outside the steps
+
+    def _model(self, name: str | None) -> Model:
+        """None is the launch's model."""
+        name = name or PREFIX + self._launch
+        if name not in self._models:
+            if self._client is None:  # with its own session file, because the script's client locks the launcher's
+                session = os.environ.get(SESSION)
+                self._client = self._closing.enter_context(connect(session_file=session and f"{session}.collectives"))
+            client, zeros = self._client, {"unused": np.zeros(1, np.float32)}
+            options: dict[str, Any] = {"rank": self._rank, "ranks": self._ranks, "timeout": self.timeout}
+            model = once_free(
+                lambda: client.model(name, {"unused": (1,)}, optimizer=sgd(1.0), initial=zeros, **options)
+            )
+            self._closing.enter_context(model)
+            if name == PREFIX + self._launch:
+                self._check_not_ambiguous(steps_of(model))
+                if self._rank == 0:
+                    self._delete_earlier_launches(client, name)
+            self._models[name] = model
+        return self._models[name]
+
+    def _check_not_ambiguous(self, steps: Steps) -> None:
+        index = [one for one in steps.get_record(0, "", 0, self.timeout)[1] if one.key == _AMBIGUOUS]
+        if index and (record := steps.get_record(0, _AMBIGUOUS, index[0].rank, self.timeout)[0]) is not None:
+            raise FailedPrecondition(plain_data.loads(record.value))
+
+    def _delete_earlier_launches(self, client: Client, name: str) -> None:
+        """The launches of one command differ only after the last dot. The servers keep a model that is in use."""
+        command, dot, _ = self._launch.rpartition(".")
+        with contextlib.suppress(ParameterServerError):
+            for other in client.models() if dot else ():
+                if other.name.startswith(f"{PREFIX}{command}.") and other.name != name and not other.ranks_held:
+                    client.delete(other.name)
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=8).hexdigest()

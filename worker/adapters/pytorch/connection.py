@@ -1,0 +1,76 @@
+"""Opens a model for an optimizer. Optimizers that take their servers from the environment share one client, because
+only one client at a time can use the session file of `paramserver launch`."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.model import Model
+from paramserver.worker.environment import SERVERS, SESSION
+from paramserver.worker.errors import RankTaken
+from paramserver.worker.transport.retry import TIMEOUT_S
+
+log = logging.getLogger("paramserver")
+
+_RETRY_S = 0.25
+_EXPIRY_S = 10.0
+"""How long the servers may take to free a rank after its lease has ended."""
+
+_lock = threading.Lock()
+_shared: dict[tuple[int, str, str], Client] = {}
+_users: Counter[Client] = Counter()
+
+
+class Connection:
+    def __init__(self, servers: str | Sequence[str] | Client | None, timeout: float | None, default: float) -> None:
+        """`timeout`: the caller's, for every call. `default`: for the calls of a new client if that is None."""
+        self._owned = not isinstance(servers, Client)
+        if isinstance(servers, Client):
+            self.client = servers
+            return
+        key = os.getpid(), os.environ.get(SERVERS, ""), os.environ.get(SESSION, "")
+        shares = servers is None and bool(key[2])
+        with _lock:
+            client = _shared.get(key) if shares else None
+            if client is None or client not in _users:
+                client = connect(servers, timeout=TIMEOUT_S if timeout is None else timeout)
+                client.timeout = default if timeout is None else timeout
+            if shares:
+                _shared[key] = client
+            _users[client] += 1
+        self.client = client
+
+    def close(self) -> None:
+        """Close the client if no other optimizer uses it, unless the caller passed it."""
+        if not self._owned:
+            return
+        with _lock:
+            if _users[self.client] == 1:
+                self.client.close()
+                del _users[self.client]
+            else:
+                _users[self.client] -= 1
+            self._owned = False
+
+
+def once_free(open_model: Callable[[], Model]) -> Model:
+    """Open a model, waiting for the lease of a dead worker that held the rank. Raises RankTaken if it is renewed."""
+    left_ms = deadline = math.inf
+    while True:
+        try:
+            return open_model()
+        except RankTaken as taken:
+            if taken.lease_ends_ms > left_ms or time.monotonic() > deadline:
+                raise
+            if left_ms == math.inf:
+                log.warning("%s; waiting for the lease to end", taken.cause)
+                deadline = time.monotonic() + taken.lease_ends_ms / 1000 + _EXPIRY_S
+            left_ms = taken.lease_ends_ms
+            time.sleep(_RETRY_S)

@@ -1,0 +1,164 @@
+"""A PyTorch module as the `Replica` of a DiLoCo worker, and the checks that nothing it trains stays local."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import numpy.typing as npt
+import torch
+
+from paramserver.common.checksum import digest
+from paramserver.worker.adapters.pytorch.groups.exchange import Exchange
+from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
+from paramserver.worker.adapters.pytorch.process_group import TorchGroup, local_part
+from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint, differing, fingerprints
+from paramserver.worker.adapters.pytorch.weights.module_weights import DTYPES
+from paramserver.worker.device.arrays import bytes_of
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.local_steps.replica import Entry, Role
+from paramserver.worker.shares.share import Share
+from paramserver.worker.types.tensors import Array
+
+log = logging.getLogger("paramserver.diloco")
+
+OUTSIDE = "the inner optimizer trains a parameter that is not in net, so it would never be exchanged"
+OUTSIDE_HINT = "pass a module that contains all parameters, such as a torch.nn.ModuleDict"
+
+
+class TorchReplica:
+    def __init__(self, tensors: ModuleTensors, group: TorchGroup) -> None:
+        """Raises InvalidArgument for a tensor whose type cannot be exchanged."""
+        self._tensors, self._group = tensors, group
+        self.entries: dict[str, Entry] = {}
+        for name in tensors:
+            tensor = tensors[name]
+            role = Role.BUFFER if name in tensors.buffers else Role.TRAINED if tensor.requires_grad else Role.FROZEN
+            if (role is Role.TRAINED and tensor.dtype not in DTYPES) or (role is Role.BUFFER and tensor.is_complex()):
+                received = str(tensor.dtype).removeprefix("torch.")
+                raise InvalidArgument(f"tensor {name!r}: expected float32, bfloat16 or float16, received {received}")
+            if role is not Role.FROZEN and tensor.layout is not torch.strided:
+                raise InvalidArgument(f"tensor {name!r}: expected a dense tensor, received {tensor.layout}")
+            self.entries[name] = Entry(tuple(tensor.shape), role, tuple(tensors.aliases[name]))
+
+    def read(self, name: str) -> npt.NDArray[Any]:
+        whole = self._group.gather(self._tensors[name])
+        assert whole is not None, "a group reads parts"
+        return whole.to(_exchanged_as(whole), copy=True).numpy()
+
+    def write(self, name: str, values: Array) -> None:
+        self._group.scatter(self._tensors[name], torch.as_tensor(values))
+
+    def round_to_dtype(self, name: str, values: Array) -> None:
+        _round(values, self._tensors[name].dtype)
+
+    def parts(self, share: Share, names: Mapping[str, str]) -> _Parts:
+        return _Parts(self._tensors, Exchange(self._group, self._tensors, share, names))
+
+    def fingerprint(self, name: str) -> bytes:
+        whole = self._group.gather(self._tensors[name])
+        if whole is None:
+            return b""
+        # Rounded, so that workers may keep the same frozen weights in float32 or in bfloat16.
+        values = whole.to_dense().bfloat16() if whole.is_floating_point() else whole.to_dense()
+        return digest([bytes_of(values).numpy().data])
+
+
+class _Parts:
+    def __init__(self, tensors: ModuleTensors, exchange: Exchange) -> None:
+        self._tensors, self._exchange = tensors, exchange
+
+    def read(self, name: str) -> npt.NDArray[Any]:
+        part = torch.empty(
+            self._exchange.part_size(name), dtype=_exchanged_as(self._tensors[name]), device="cpu"
+        ).numpy()
+        self._exchange.read({name: part})
+        return part
+
+    def write(self, name: str, values: Array) -> None:
+        self._exchange.write({name: values})
+
+    def round_to_dtype(self, name: str, values: Array) -> None:
+        _round(values, self._tensors[name].dtype)
+
+
+def _exchanged_as(tensor: torch.Tensor) -> torch.dtype:
+    return torch.float32 if tensor.is_floating_point() else torch.int64
+
+
+def _round(values: Array, dtype: torch.dtype) -> None:
+    if dtype is not torch.float32:
+        view = torch.from_numpy(values)
+        view.copy_(view.to(dtype))
+
+
+class Watch:
+    """Rejects what would make a worker's model differ from the run's unnoticed."""
+
+    def __init__(self, tensors: ModuleTensors, inner: torch.optim.Optimizer, exchanged: Collection[str]) -> None:
+        self._tensors, self._inner = tensors, inner
+        self._shared = {name: one for name, one in tensors.parameters.items() if name in exchanged}
+        self._shared_ids = set(map(id, self._shared.values()))
+        self._names = {id(one): name for name, one in tensors.parameters.items()}
+        self._before: dict[str, Fingerprint] = {}
+        """Of all parameters from the moment at which weights might be loaded, until the next local step."""
+        self._loaded = False
+        self._remember()
+        modules = tensors.module.modules()
+        self._hooks = [module._register_load_state_dict_pre_hook(self._loading) for module in modules]
+
+    def _loading(self, *_: Any) -> None:
+        self._loaded = True
+        self._remember()
+
+    def _remember(self) -> None:
+        if not self._before:
+            self._before = fingerprints({name: local_part(one) for name, one in self._tensors.parameters.items()})
+
+    def accept(self) -> None:
+        """The parameters were set to the run's weights, so only the frozen ones can still differ."""
+        self._before = {name: known for name, known in self._before.items() if name not in self._shared}
+
+    def before_step(self) -> None:
+        """Raises FailedPrecondition."""
+        parameters = self._tensors.parameters
+        changed = differing(self._before, {name: local_part(parameters[name]) for name in self._before})
+        if changed and self._loaded:
+            raise FailedPrecondition(
+                f"parameter {changed[0]!r} was loaded after DiLoCo was created, which the run would mistake for the "
+                "result of local steps",
+                "load weights before you create DiLoCo, under a new name; diloco.reset() undoes the change",
+            )
+        if changed:  # clamping and Embedding(max_norm=) do this on purpose
+            log.warning(
+                "parameter %r was changed before the first local step, and the change is contributed as if it had "
+                "been learned; set initial weights before you create DiLoCo",
+                changed[0],
+            )
+        self._before, self._loaded = {}, False
+        for group in self._inner.param_groups:
+            for parameter in group["params"]:
+                if id(parameter) not in self._shared_ids and parameter.grad is not None and parameter.numel():
+                    raise self._not_exchanged(self._names.get(id(parameter)))
+
+    def before_exchange(self) -> None:
+        """Raises FailedPrecondition. Another optimizer than the inner one may train a parameter, too."""
+        self._tensors.check_unchanged()
+        for name, parameter in self._tensors.parameters.items():
+            if name not in self._shared and parameter.requires_grad:
+                raise self._not_exchanged(name)
+
+    @staticmethod
+    def _not_exchanged(name: str | None) -> FailedPrecondition:
+        if name is None:
+            return FailedPrecondition(OUTSIDE, OUTSIDE_HINT)
+        return FailedPrecondition(
+            f"parameter {name!r} was frozen when the run was created and is trained now, but it is not exchanged",
+            "create DiLoCo, under a new name, while every parameter that you will ever train requires a gradient; "
+            "you can then freeze and unfreeze them freely",
+        )
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()

@@ -1,0 +1,457 @@
+"""`Embedding` and `EmbeddingBag`, whose rows are a table on the servers.
+
+A forward pass looks up the distinct keys and applies PyTorch's own function to them. The backward pass adds their
+gradients to the `grad` of the module's only parameter, a placeholder with one row per key that has a gradient.
+PyTorch's `zero_grad`, groups, `requires_grad_` and `GradScaler` therefore treat a table like any other parameter.
+"""
+
+from __future__ import annotations
+
+import threading
+import warnings
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Self, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from paramserver.common.listing import listed
+from paramserver.numerics.optimizers import sgd
+from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, distinct, hashed, initial_rows
+from paramserver.numerics.tables.optimizers import RowOptimizer
+from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, TableSpec
+from paramserver.numerics.types import Flat
+from paramserver.worker.adapters.pytorch.weights.staging import to_device
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.types.table_spec import table
+
+PLACEHOLDER = "touched"
+_NO_WEIGHT = (
+    "a table has no weight matrix, because its rows are on the servers: call the module to read rows, and use "
+    "init_scale= or from_pretrained() to initialize them"
+)
+_NOT_SAVED = "a state_dict does not contain the rows of embedding tables; save them with optimizer.model.save(path)"
+_NOT_COPIED = (
+    "a pickled or copied module does not contain the rows of its embedding tables; save them with "
+    "optimizer.model.save(path), and connect a copy with paramserver.torch.attach_tables"
+)
+_NOT_INITIALIZED = (
+    "skip it with isinstance(module, paramserver.torch.Embedding) or EmbeddingBag, and pass init_scale= or use "
+    "from_pretrained()"
+)
+_MOCK_VALUE = 0.375
+_UNWRAPPED = ("", "_orig_mod", "_checkpoint_wrapped_module")
+
+Counts: TypeAlias = npt.NDArray[np.int64]
+Read: TypeAlias = Callable[[Distinct], Flat]
+"""Returns a new array with one row per distinct key."""
+
+_modules: weakref.WeakSet[TableModule] = weakref.WeakSet()
+_accumulating = threading.Lock()
+
+
+class TableModule(torch.nn.Module):
+    """What `Embedding` and `EmbeddingBag` share."""
+
+    touched: torch.nn.Parameter
+    num_embeddings: Any
+    embedding_dim: int
+    padding_idx: int | None
+
+    def __init__(
+        self,
+        num_embeddings: int | None,
+        embedding_dim: int,
+        padding_idx: int | None,
+        max_norm: float | None,
+        weight: torch.Tensor | None,
+        place: Mapping[str, Any],
+        options: Mapping[str, Any],
+    ) -> None:
+        torch.nn.Module.__init__(self)  # the next base class would allocate all rows
+        if max_norm is not None:
+            raise InvalidArgument(
+                "max_norm is not supported, because a lookup cannot change a table", "normalize the output instead"
+            )
+        if num_embeddings is None and options.get("max_rows") is None:
+            raise InvalidArgument("num_embeddings is None and max_rows is missing", "pass max_rows= to limit the table")
+        self._options = {"max_rows": num_embeddings} | {key: one for key, one in options.items() if one is not None}
+        self.optimizer: RowOptimizer | None = self._options.pop("optimizer", None)
+        self.num_embeddings, self.embedding_dim = num_embeddings, embedding_dim
+        self._counted = self._spec(self.optimizer or sgd(0.0)).counted
+        if padding_idx is not None and num_embeddings is not None:
+            if not -num_embeddings <= padding_idx < num_embeddings:
+                raise InvalidArgument(f"padding_idx {padding_idx} is not within num_embeddings {num_embeddings}")
+            padding_idx %= num_embeddings
+        self.padding_idx, self.max_norm, self.sparse = padding_idx, None, True
+        if weight is not None and tuple(weight.shape) != (num_embeddings, embedding_dim):
+            raise InvalidArgument(f"_weight: expected shape {num_embeddings, embedding_dim}, received {weight.shape}")
+        if weight is not None and padding_idx is not None and self._expires and weight[padding_idx].any():
+            cause = f"the pretrained row of padding_idx {padding_idx} would expire, because it is never updated"
+            raise InvalidArgument(cause, "set that row to zero, or omit expire_after_steps")
+        self._pretrained = None if weight is None else weight.detach()
+        like = place if weight is None else {"device": weight.device, "dtype": weight.dtype}
+        self.touched = torch.nn.Parameter(torch.empty((0, embedding_dim), **like))
+        self._reset()
+
+    def _reset(self) -> None:
+        self._read: Read | None = None
+        self._unstored_padding: Flat | None = None
+        """What the padding key reads as if it has no row, or None if its row is always zeros."""
+        self._notify: Callable[[], None] | None = None
+        """Tells the optimizer that trains the table about a new gradient."""
+        self._hashes: Hashes = np.empty(0, HASH)
+        """The key of each row of `touched.grad`."""
+        self._counts: Counts = np.empty(0, np.int64)
+        self._grad_version = 0
+        self._placeholder_version = self.touched._version
+        _modules.add(self)
+
+    def _spec(self, optimizer: RowOptimizer) -> TableSpec:
+        """Return the description of the table with this optimizer. Raises InvalidArgument."""
+        return table(self.embedding_dim, optimizer, **self._options)
+
+    @property
+    def _expires(self) -> bool:
+        return bool(self._options.get("expire_after_steps"))
+
+    def _connect(self, read: Read, spec: TableSpec) -> None:
+        """The table decides what the padding row is, so training and serving agree however the module was built."""
+        self._read, self._unstored_padding = read, None
+        if self.padding_idx is not None and not spec.expire_after_steps:
+            self._unstored_padding = initial_rows(spec, hashed(np.array([self.padding_idx])))[0]
+
+    # --- the forward and backward pass
+
+    @torch._disable_dynamo
+    def _look_up(self, keys: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, int | None]:
+        """The position of each key among the distinct rows, these rows, and the position of the padding row."""
+        if self._read is None:
+            raise FailedPrecondition(
+                f"{type(self).__name__} is not connected to a table",
+                "pass the module to an open DistributedOptimizer, or to paramserver.torch.attach_tables for inference",
+            )
+        if not torch.is_tensor(keys) or keys.dtype not in (torch.int32, torch.int64) or keys.is_nested:
+            received = keys.dtype if torch.is_tensor(keys) and not keys.is_nested else type(keys).__name__
+            raise InvalidArgument(f"keys: expected a plain tensor of int64 or int32, received {received}")
+        array = keys.cpu().numpy()
+        if self.num_embeddings is not None and array.size and not 0 <= array.min() <= array.max() < self.num_embeddings:
+            outside = array.min() if array.min() < 0 else array.max()
+            raise IndexError(f"key {outside} is out of range for {self.num_embeddings} embeddings; None allows any key")
+        found = distinct(array)
+        rows, padding = self._read(found), None
+        if self.padding_idx is not None:
+            padding = next(iter(np.flatnonzero(found.hashes == hashed(np.array([self.padding_idx]))).tolist()), None)
+        unstored = self._unstored_padding
+        if padding is not None and (unstored is None or np.array_equal(rows[padding], unstored)):
+            rows[padding] = 0
+        values = to_device(torch.from_numpy(rows), self.touched.device, self.touched.dtype)
+        if self._notify is not None and self.touched.requires_grad and torch.is_grad_enabled():
+            values = _Rows.apply(self.touched, values, lambda gradient: self._add(found, padding, gradient))
+        return to_device(torch.from_numpy(found.inverse), keys.device, keys.dtype).view(keys.shape), values, padding
+
+    @torch.no_grad()
+    def _add(self, keys: Distinct, padding: int | None, gradient: torch.Tensor) -> None:
+        hashes = keys.hashes
+        counts = np.bincount(keys.inverse) if self._counted else np.zeros(len(hashes), np.int64)
+        if padding is not None:
+            hashes, counts = np.delete(hashes, padding), np.delete(counts, padding)
+            gradient = torch.cat([gradient[:padding], gradient[padding + 1 :]])
+        with _accumulating:
+            if (earlier := self._gradient()) is not None:
+                hashes, places = np.unique(np.concatenate([self._hashes, hashes]), return_inverse=True)
+                counts = np.bincount(places, np.concatenate([self._counts, counts])).astype(np.int64)
+                total = gradient.new_zeros((len(hashes), self.embedding_dim))
+                indexes = to_device(torch.from_numpy(places), total.device)
+                gradient = total.index_add_(0, indexes, torch.cat([earlier, gradient]))
+            self.touched.grad = None
+            self.touched.data = gradient.new_zeros(()).expand(gradient.shape)  # `grad` must have the same shape
+            self.touched.grad = gradient.contiguous()
+            self._hashes, self._counts, self._grad_version = hashes, counts, self.touched.grad._version
+        if self._notify is not None:
+            self._notify()
+
+    def _gradient(self) -> torch.Tensor | None:
+        """After `zero_grad(set_to_none=False)` no row has a gradient, as with a sparse gradient of PyTorch."""
+        gradient = self.touched.grad
+        if gradient is not None and gradient._version != self._grad_version and not gradient.any():
+            self._hashes, self._counts = self._hashes[:0], self._counts[:0]
+            return gradient[:0]
+        return gradient
+
+    def _batch(self, gradient: torch.Tensor) -> Batch:
+        """`gradient` is the result of `_gradient`, in host memory."""
+        hashes, counts, rows = self._hashes, self._counts, gradient.float().contiguous().numpy()
+        if self.padding_idx is not None and self._expires:  # a zero gradient keeps its row from expiring
+            padding = hashed(np.array([self.padding_idx]))
+            at = hashes.searchsorted(padding)
+            hashes, counts, rows = (
+                np.insert(hashes, at, padding),
+                np.insert(counts, at, 1),
+                np.insert(rows, at, 0, axis=0),
+            )
+        return Batch(hashes, rows, np.minimum(counts, ADMIT_AFTER_MAX).astype(np.uint8) if self._counted else None)
+
+    # --- what PyTorch expects of a module
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "weight":
+            raise AttributeError(_NO_WEIGHT)
+        return super().__getattr__(name)
+
+    def apply(self, fn: Callable[[torch.nn.Module], None]) -> Self:
+        """Call `fn` with this module. Raises InvalidArgument if it initializes `weight`, which would have no effect."""
+        trained = self.touched.requires_grad
+        mock = torch.nn.Parameter(torch.full((2, self.embedding_dim), _MOCK_VALUE), trained)
+        self.__dict__["weight"] = mock
+        try:
+            fn(self)
+        finally:
+            self.__dict__.pop("weight", None)
+            if not bool((mock == _MOCK_VALUE).all()):
+                cause = f"apply() cannot initialize {self!r}, whose rows are on the servers"
+                raise InvalidArgument(cause, _NOT_INITIALIZED)
+        if mock.requires_grad != trained:
+            self.requires_grad_(mock.requires_grad)
+        return self
+
+    def _warn_if_initialized(self, name: str) -> None:
+        if self.touched._version != self._placeholder_version and not len(self.touched):
+            warnings.warn(
+                f"the parameter of table {name!r} was initialized, but it is only a placeholder, so the rows are "
+                "unchanged; pass init_scale= or use from_pretrained()",
+                stacklevel=1,
+            )
+
+    def register_parameter(self, name: str, param: torch.nn.Parameter | None) -> None:
+        """Raises InvalidArgument for `weight`, because a table cannot be tied to a tensor."""
+        if name == "weight":
+            raise InvalidArgument(_NO_WEIGHT)
+        super().register_parameter(name, param)
+
+    def _save_to_state_dict(self, *_: Any, **__: Any) -> None:
+        warnings.warn(_NOT_SAVED, stacklevel=1)
+
+    def _load_from_state_dict(self, state_dict: Mapping[str, Any], prefix: str, *arguments: Any) -> None:
+        if prefix + "weight" in state_dict:
+            errors: list[str] = arguments[-1]
+            errors.append(f"{prefix}weight cannot be loaded: {_NO_WEIGHT}")
+        elif self._read is None or self._notify is not None:
+            remedy = "call attach_tables first" if self._read is None else "restore them with client.load(path)"
+            missing: list[str] = arguments[-3]
+            missing.append(f"{prefix}weight ({_NOT_SAVED}; {remedy}, or pass strict=False)")
+
+    def __getstate__(self) -> dict[str, Any]:
+        if self._read is not None:
+            warnings.warn(_NOT_COPIED, stacklevel=1)
+        return super().__getstate__() | {"_read": None, "_notify": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._reset()
+
+    def extra_repr(self) -> str:
+        """Return the arguments for `repr`. It raises nothing."""
+        shown = {"padding_idx": self.padding_idx, **self._options, "optimizer": self.optimizer}
+        options = "".join(f", {name}={value}" for name, value in shown.items() if value is not None)
+        return f"{self.num_embeddings}, {self.embedding_dim}{options}"
+
+    @classmethod
+    def from_pretrained(cls, embeddings: torch.Tensor, freeze: bool = True, **options: Any) -> Self:
+        """Create a module whose table starts with these rows, unless the model already exists on the servers.
+
+        Args:
+            embeddings: A matrix. The row numbers are the keys.
+            freeze: Do not train the table.
+            **options: The other arguments of the constructor.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+        """
+        if embeddings.dim() != 2:
+            raise InvalidArgument(f"embeddings: expected a matrix, received shape {tuple(embeddings.shape)}")
+        construct: Callable[..., Self] = cls
+        return construct(*embeddings.shape, _weight=embeddings, **options).requires_grad_(not freeze)
+
+
+class _Rows(torch.autograd.Function):
+    """Makes the rows depend on the placeholder, and passes their gradient to a function."""
+
+    @staticmethod
+    def forward(context: Any, _: torch.Tensor, rows: torch.Tensor, add: Callable[[torch.Tensor], None]) -> torch.Tensor:
+        context.add = add
+        return rows.view_as(rows)
+
+    @staticmethod
+    def backward(context: Any, *gradients: torch.Tensor) -> tuple[None, None, None]:
+        try:
+            torch._C._will_engine_execute_node(context.next_functions[0][0])
+        except RuntimeError:  # which it raises for a parameter only within torch.autograd.grad
+            raise InvalidArgument(
+                "torch.autograd.grad cannot return the gradient of an embedding table",
+                "use backward(), or differentiate with respect to the module's output",
+            ) from None
+        context.add(gradients[0].detach())
+        return None, None, None
+
+
+class Embedding(TableModule, torch.nn.Embedding):
+    """A replacement for `torch.nn.Embedding` whose rows are an embedding table on the servers.
+
+    `DistributedOptimizer` finds it in the module and names the table after its path, such as `"users"`. It has no
+    `weight`, and its rows are not in the `state_dict`.
+    """
+
+    def __init__(
+        self,
+        num_embeddings: int | None,
+        embedding_dim: int,
+        padding_idx: int | None = None,
+        max_norm: float | None = None,
+        norm_type: float = 2.0,
+        scale_grad_by_freq: bool = False,
+        sparse: bool = True,
+        _weight: torch.Tensor | None = None,
+        _freeze: bool = False,
+        device: Any = None,
+        dtype: torch.dtype | None = None,
+        **table: Any,
+    ) -> None:
+        """Describe the table. The other arguments are those of `torch.nn.Embedding`.
+
+        Args:
+            num_embeddings: None accepts every int64 as a key. With a number, other keys than 0 to that number minus 1
+                raise `IndexError`, and it is the default of `max_rows`.
+            embedding_dim: The number of values in a row.
+            padding_idx: A key whose row is never updated. It is zeros unless it is pretrained, and takes one row.
+            max_norm: Not supported.
+            sparse: Ignored. An optimizer always updates only the rows that have a gradient.
+            **table: `max_rows`, `optimizer`, `admit_after`, `expire_after_steps`, `init_scale`, `seed` and `buckets`,
+                as for `paramserver.table`. By default the table uses the optimizer of its parameter group.
+
+        Raises:
+            InvalidArgument: An argument is invalid or not supported.
+        """
+        place = {"device": device, "dtype": dtype}
+        super().__init__(num_embeddings, embedding_dim, padding_idx, max_norm, _weight, place, table)
+        self.norm_type, self.scale_grad_by_freq = norm_type, scale_grad_by_freq
+        self.requires_grad_(not _freeze)
+
+    def forward(self, input: torch.Tensor) -> torch.Tensor:  # noqa: A002
+        """Return the rows of the keys, in the shape `input.shape + (embedding_dim,)`.
+
+        Raises:
+            FailedPrecondition: The module is not connected to a table.
+            InvalidArgument: The keys are not integers.
+            DeadlineExceeded: The lookup timed out.
+        """
+        positions, rows, padding = self._look_up(input)
+        return torch.nn.functional.embedding(positions, rows, padding, scale_grad_by_freq=self.scale_grad_by_freq)
+
+
+class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):
+    """A replacement for `torch.nn.EmbeddingBag` whose rows are an embedding table on the servers."""
+
+    def __init__(
+        self,
+        num_embeddings: int | None,
+        embedding_dim: int,
+        max_norm: float | None = None,
+        norm_type: float = 2.0,
+        scale_grad_by_freq: bool = False,
+        mode: str = "mean",
+        sparse: bool = True,
+        _weight: torch.Tensor | None = None,
+        include_last_offset: bool = False,
+        padding_idx: int | None = None,
+        device: Any = None,
+        dtype: torch.dtype | None = None,
+        **table: Any,
+    ) -> None:
+        """Describe the table, with the arguments of `torch.nn.EmbeddingBag` and of `Embedding`.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or `max_norm` or `scale_grad_by_freq` is set.
+        """
+        if mode not in ("sum", "mean", "max"):
+            raise InvalidArgument(f"mode {mode!r}", "expected 'sum', 'mean' or 'max'")
+        if scale_grad_by_freq:
+            raise InvalidArgument("scale_grad_by_freq is not supported for bags", "use Embedding and pool its output")
+        place = {"device": device, "dtype": dtype}
+        super().__init__(num_embeddings, embedding_dim, padding_idx, max_norm, _weight, place, table)
+        self.mode, self.include_last_offset = mode, include_last_offset
+        self.norm_type, self.scale_grad_by_freq = norm_type, False
+
+    def forward(
+        self,
+        input: torch.Tensor,  # noqa: A002
+        offsets: torch.Tensor | None = None,
+        per_sample_weights: torch.Tensor | None = None,
+    ) -> torch.Tensor:
+        """Return one pooled row per bag, as `torch.nn.EmbeddingBag` does. It raises the errors of `Embedding`."""
+        positions, rows, padding = self._look_up(input)
+        return torch.nn.functional.embedding_bag(
+            positions,
+            rows,
+            offsets,
+            mode=self.mode,
+            per_sample_weights=per_sample_weights,
+            include_last_offset=self.include_last_offset,
+            padding_idx=padding,
+        )
+
+
+def tables_in(source: torch.nn.Module | Iterable[Any]) -> dict[str, TableModule]:
+    """The tables of a module, or of its named parameters, by name."""
+    owners = {id(module.touched): module for module in list(_modules)}
+    found = {}
+    for pair in source.named_parameters() if isinstance(source, torch.nn.Module) else source:
+        if isinstance(pair, tuple) and len(pair) == 2 and id(pair[1]) in owners:
+            path = (part for part in str(pair[0]).removesuffix(PLACEHOLDER).split(".") if part not in _UNWRAPPED)
+            found[".".join(path) or "table"] = owners[id(pair[1])]
+    return found
+
+
+def check_no_tables(module: torch.nn.Module, feature: str) -> None:
+    """Raises InvalidArgument if the module has tables."""
+    if names := tables_in(module):
+        raise InvalidArgument(
+            f"the module has embedding tables ({listed(map(repr, names), ', ')}), which {feature} does not support",
+            "train it with paramserver.torch.DistributedOptimizer and one process per rank, or use torch.nn.Embedding",
+        )
+
+
+def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
+    """Connect the `Embedding` and `EmbeddingBag` modules in `module` to existing tables, for inference.
+
+    Args:
+        module: A module with the structure of the one that is trained. Load its dense weights afterwards.
+        tables: `weights.tables` of a version that a `Subscriber` returned, or `model.tables`.
+
+    Raises:
+        InvalidArgument: The module has no tables, or a table is missing or has another width.
+        FailedPrecondition: A `DistributedOptimizer` is training the module.
+    """
+    if not (found := tables_in(module)):
+        raise InvalidArgument("the module has no tables", "use paramserver.torch.Embedding or EmbeddingBag in it")
+    if not all(hasattr(one, "lookup") for one in tables.values()):
+        raise InvalidArgument(f"tables: received {type(tables).__name__}", "pass weights.tables or model.tables")
+    for name, one in found.items():
+        check_free(name, one)
+        if name not in tables or tables[name].spec.dim != one.embedding_dim:
+            known = listed((f"{other!r} of width {tables[other].spec.dim}" for other in tables), ", ") or "none"
+            raise InvalidArgument(f"there is no table {name!r} of width {one.embedding_dim}", f"the tables are {known}")
+    for name, one in found.items():
+        one._connect(tables[name].lookup, tables[name].spec)
+
+
+def check_free(name: str, module: TableModule) -> None:
+    """Raises FailedPrecondition if an optimizer trains the table."""
+    if module._notify is not None:
+        raise FailedPrecondition(
+            f"table {name!r} belongs to a DistributedOptimizer that is still open",
+            "close that optimizer, or give each optimizer only its own part of the module",
+        )

@@ -1,0 +1,1 @@
+"""Takes gradients from `backward()` and checks that they are final."""

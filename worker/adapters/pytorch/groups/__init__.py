@@ -1,0 +1,1 @@
+"""A rank that is a DDP or FSDP2 process group."""

@@ -1,0 +1,126 @@
+"""What `DistributedOptimizer.model` and `track()` are in a process group, whose first process holds the rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from paramserver.wire.records import STATE_BYTES_MAX, Record
+from paramserver.worker.adapters.pytorch.state.tracking import KEY, Tracker, log
+from paramserver.worker.api import plain_data
+from paramserver.worker.api.group import Group
+from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.api.model_gather import Gathered
+from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.errors import FailedPrecondition
+
+
+class GroupModel:
+    """`name`, `rank`, `step`, `grad_norm` and `skipped` are the same in all processes, and all of them call `steps` and
+    `gather`. The rest of `Model` exists only in the first process."""
+
+    def __init__(self, group: Group, model: Model | None, between_steps: Callable[[], None]) -> None:
+        self._group, self._model, self._between_steps = group, model, between_steps
+        self.name, self.rank, self.ranks = group.decide(
+            lambda: (self.real.name, self.real.rank or 0, self.real.spec.ranks)
+        )
+        self.run(lambda: None)
+
+    @property
+    def real(self) -> Model:
+        assert self._model is not None
+        return self._model
+
+    def run(self, function: Callable[[], Any]) -> None:
+        """Call the function in the first process, and learn the model's state afterwards."""
+
+        def state() -> list[Any]:
+            function()
+            return [self.real.step, self.real.grad_norm, self.real.skipped]
+
+        self.step, self.grad_norm, self.skipped = self._group.decide(state)
+
+    def steps(self, until: int) -> Iterator[int]:
+        if self.step >= until:
+            self._group.decide(lambda: steps_of(self.real).warn_finished(until, "step"))
+        while True:
+            self._between_steps()
+            if self.step >= until:
+                return
+            yield self.step
+
+    def gather(self, value: Any, **options: Any) -> Gathered:
+        """As `Model.gather`, with the value of each group's first process."""
+
+        def by_rank() -> list[Any]:
+            found = self.real.gather(value, **options)
+            return list(zip(found.ranks, found, strict=True))
+
+        return Gathered(dict(self._group.decide(by_rank)))
+
+    def __getattr__(self, name: str) -> Any:
+        if self._model is None:
+            if not hasattr(Model, name):
+                raise AttributeError(name)
+            raise FailedPrecondition(
+                f"model.{name} is available only in the first process of the group", "use it under `if rank == 0:`"
+            )
+        return getattr(self._model, name)
+
+
+class GroupTracker(Tracker):
+    """Stores the states of all processes as one record of the group's rank."""
+
+    def __init__(self, group: Group, model: GroupModel, *arguments: Any) -> None:
+        self._group, self._shared = group, model
+        super().__init__(model, *arguments)  # type: ignore[arg-type]
+
+    @property
+    def _steps(self) -> Steps:
+        return steps_of(self._shared.real)
+
+    def find(self) -> tuple[int, dict[str, Any]] | None:
+        found = self._group.decide(self._newest_plain)
+        if found is None:
+            return self._resumable(None, None)
+        step, own, states = found
+        records = [Record(KEY, self._shared.rank, step, state) for state in states]
+        if own and len(records) == self._group.size:
+            return self._resumable(records[self._group.index], records[self._group.index])
+        if own and self._group.leads:
+            message = (
+                "this group had %d processes and now has %d, so its data and random state start from the beginning"
+            )
+            log.warning(message, len(records), self._group.size)
+        return self._resumable(records[0], None)
+
+    def _newest_plain(self) -> list[Any] | None:
+        record, own = self._newest()
+        if record is None:
+            return None
+        stored = plain_data.loads(record.value)
+        return [record.step, record is own, stored.get("processes", [record.value])]
+
+    def computing(self) -> None:
+        stored, self._stored = self._stored, True  # no collective call may be made during the backward pass
+        try:
+            super().computing()
+        finally:
+            self._stored = stored
+
+    def _store(self) -> None:
+        if self._stored or self._record is None:
+            return
+        states = self._group.collect(lambda: self._record)
+
+        def put() -> None:
+            value = plain_data.dumps({"processes": states}, "the tracked state of all processes", STATE_BYTES_MAX)
+            self._put(value)
+            self.wait()
+
+        self._group.decide(put)
+        self._stored = True
+
+    def announce(self) -> None:
+        if self._group.leads:
+            super().announce()

@@ -1,0 +1,191 @@
+"""The parameters and buffers of a distributed module, which a group keeps equal to the servers' values.
+
+This is for a group what `weights.py` and `transfer.py` are for a single process. All processes call the methods in the
+same order.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from paramserver.model.spec import TensorSpec
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.types import Flat
+from paramserver.worker.adapters.pytorch.groups.exchange import Exchange
+from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
+from paramserver.worker.adapters.pytorch.process_group import TorchGroup, local_part, reshard
+from paramserver.worker.adapters.pytorch.weights import frozen
+from paramserver.worker.adapters.pytorch.weights.changes import Changes
+from paramserver.worker.adapters.pytorch.weights.module_weights import DTYPES, Weights, _as_float32
+from paramserver.worker.adapters.pytorch.weights.transfer import CODECS, MIXED_BYTES_MIN
+from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.shares.share import Share
+from paramserver.worker.shares.steps import SharedSteps
+
+
+def module_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> torch.nn.Module:
+    """A module that has these parameters and buffers under these names, and nothing else."""
+    root = torch.nn.Module()
+    for name, tensor in tensors:
+        *path, attribute = name.split(".")
+        owner = root
+        for part in path:
+            owner = owner._modules.setdefault(part, torch.nn.Module())
+        (owner._parameters if isinstance(tensor, torch.nn.Parameter) else owner._buffers)[attribute] = tensor
+    return root
+
+
+class GroupWeights:
+    def __init__(self, tensors: ModuleTensors, group: TorchGroup, groups: Sequence[Mapping[str, Any]]) -> None:
+        """`groups`: the optimizer's parameter groups. Raises InvalidArgument."""
+        self._tensors, self._group = tensors, group
+        names = {id(one): name for name, one in tensors.parameters.items()}
+        if missing := [one for group in groups for one in group["params"] if id(one) not in names]:
+            raise InvalidArgument(
+                f"{len(missing)} parameters of the optimizer are not in the module",
+                "pass a module that contains all of them; with FSDP2, create the optimizer after fully_shard()",
+            )
+        self._grouped = [[names[id(one)] for one in group["params"]] for group in groups]
+        self.parameters = {name: tensors.parameters[name] for group in self._grouped for name in group}
+        """Those of the optimizer."""
+        self._local: list[str] = []
+        """The frozen parameters that the servers do not store."""
+        self._changes = Changes(tensors.__getitem__)
+        self._changes.accept(tensors)
+        self._found: set[str] = set()
+        """The tensors that some process has changed since `copy_in`."""
+        self.resting: list[int] = []
+        """The blocks that hold only frozen parameters, which the next step does not receive."""
+
+    # --- opening
+
+    def frozen(self) -> list[str]:
+        return [name for name, one in self._tensors.parameters.items() if not one.requires_grad]
+
+    def keep_local(self, names: Sequence[str]) -> dict[str, str]:
+        """Leave these frozen parameters out of the model. Returns their marks in the first process."""
+        if names and self.parameters.keys() <= set(names):
+            raise InvalidArgument("store_frozen=False would store no parameter", "unfreeze the trained ones first")
+        self._local = list(names)
+        wholes = ((name, self._group.gather(self._tensors[name])) for name in names)
+        return {name: frozen.mark(name, whole) for name, whole in wholes if whole is not None}
+
+    def specs(self) -> list[TensorSpec]:
+        """Those that a single process would create the model with. It is given tensors that take no memory."""
+        tensors, local = self._tensors, set(self._local)
+
+        def hollow(name: str) -> torch.Tensor:
+            values = torch.zeros((), dtype=tensors[name].dtype).expand(tensors[name].shape)
+            return torch.nn.Parameter(values, tensors[name].requires_grad) if name in tensors.parameters else values
+
+        stored = {name: hollow(name) for name in tensors if name not in local}
+        module = module_of((one, tensor) for name, tensor in stored.items() for one in (name, *tensors.aliases[name]))
+        groups = [{"params": [stored[name] for name in names if name in stored]} for names in self._grouped]
+        with contextlib.closing(Weights(module, groups)) as weights:
+            return weights.specs()
+
+    def values(self, share: Share) -> Flat:
+        """This process's share of all tensors. Raises InvalidArgument for values that float32 cannot hold."""
+        self._group.collect(lambda: self._check_types(share.places))
+        values = share.new()
+        Exchange(self._group, self._tensors, share).read(share.split(values))
+        return values
+
+    def _check_types(self, names: Iterable[str]) -> None:
+        for name in names:
+            if (tensor := self.tensor(name)).dtype not in DTYPES:
+                _as_float32(name, tensor.detach().cpu())
+
+    def attach(self, steps: SharedSteps, options: Mapping[str, Any]) -> None:
+        """`options`: those that the model was opened with."""
+        share = steps.share
+        self._exchange = Exchange(self._group, self._tensors, share)
+        self._gradients, self._weights = share.split(steps.gradient), share.split(steps.weights)
+        self._names = [share.names_in(block) for block in range(share.layout.blocks)]
+        self._narrows = "codec" not in options and options.get("clip_norm") is None  # clipping scales in float32
+        self._own_blocks = [block for block in share.blocks if block < share.layout.trained_blocks]
+        codecs = {block: self._codec_of(block) for block in range(share.layout.trained_blocks)}
+        sizes, still = Counter[Codec | None](), set(self.frozen())
+        for block, codec in codecs.items():
+            if not still.issuperset(self._names[block]):
+                sizes[codec] += share.layout.block_bytes(block)
+        chosen = max(sizes, key=sizes.__getitem__, default=None)
+        if "weights_codec" in options or (len(sizes) > 1 and sizes[chosen] // 2 < MIXED_BYTES_MIN):
+            chosen = None
+        steps.select(chosen, [block for block, codec in codecs.items() if chosen is not None and codec is not chosen])
+
+    def _codec_of(self, block: int) -> Codec | None:
+        """The half-precision type of the block's parameters and gradients, if they all have the same."""
+        parameters = [self.parameters[name] for name in self._names[block] if name in self.parameters]
+        types = {one.dtype for one in parameters} | {one.grad.dtype for one in parameters if one.grad is not None}
+        return CODECS.get(types.pop()) if len(types) == 1 else None
+
+    # --- changes outside a step
+
+    def tensor(self, name: str) -> torch.Tensor:
+        """As `Weights.tensor`, of the values that this process holds."""
+        return local_part(self._tensors[name])
+
+    def whole(self, name: str) -> torch.Tensor | None:
+        """The complete tensor in the first process."""
+        return self._group.gather(self._tensors[name])
+
+    def changed_buffers(self) -> list[str]:
+        return self._changes.among(self._tensors.buffers)
+
+    def changed(self) -> tuple[list[str], list[str]]:
+        """As `Weights.changed`, for the changes of any process."""
+        tensors = self._tensors
+
+        def own() -> list[str]:
+            tensors.check_unchanged()
+            if unfrozen := [name for name in self._local if name in self.parameters and tensors[name].requires_grad]:
+                raise frozen.not_stored_error(unfrozen, "unfrozen")
+            self._check_types(found := self._changes.among(tensors))
+            return found
+
+        found = {name for names in self._group.collect(own) for name in names}
+        self._found |= found
+        self._changes.unsettle(found)
+        if local := [name for name in self._local if name in found]:
+            raise frozen.not_stored_error(local, "changed")
+        names = [name for name in tensors if name in found]
+        trained = {name for name in found & tensors.parameters.keys() if tensors[name].requires_grad}
+        trained |= found & self.parameters.keys()
+        return [name for name in names if name in trained], [name for name in names if name not in trained]
+
+    def accept(self, names: Iterable[str]) -> None:
+        self._changes.accept(names)
+
+    # --- a step
+
+    def copy_out(self, names: Collection[str], buffers: Collection[str], factor: float | None) -> dict[int, Codec]:
+        """Put these gradients, multiplied by `factor`, and these buffers into the shares. A parameter without a
+        gradient gets zeros. Returns the blocks that can be sent in half precision without changing a bit."""
+        present = {name: self._gradients[name] for name in names if self.parameters[name].grad is not None}
+        self._exchange.read(present, gradients=True)
+        self._exchange.read({name: self._gradients[name] for name in buffers})
+        for name in names:
+            if name not in present:
+                self._gradients[name].fill(0)
+            elif factor is not None:
+                torch.from_numpy(present[name]).mul_(factor)
+        codecs = {block: self._codec_of(block) for block in self._own_blocks} if self._narrows else {}
+        return {block: codec for block, codec in codecs.items() if codec is not None}
+
+    def copy_in(self, unchanged: Collection[int] = ()) -> None:
+        """Set the module to the weights in the shares. `unchanged`: the resting blocks that have kept their weights."""
+        reshard(self._tensors.module)
+        touched = {name for block, names in enumerate(self._names) if block not in unchanged for name in names}
+        written = {name: part for name, part in self._weights.items() if name in touched or name in self._found}
+        self._exchange.write(written)
+        self._changes.accept(written)
+        self._found = set()
+        still = set(filter(self._changes.is_settled, self.frozen()))
+        self.resting = [block for block, names in enumerate(self._names) if still.issuperset(names)] if still else []
+        self._changes.begin_step([*(name for name in self._weights if name not in written), *self._local])

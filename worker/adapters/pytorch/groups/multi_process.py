@@ -1,0 +1,364 @@
+"""A rank that is a process group: DDP or FSDP2 averages within the group, and the servers across groups.
+
+The first process holds the group's rank. Each process exchanges a share of the model with the servers, so none has a
+copy of all of it. All processes make the same calls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from paramserver.common.listing import listed
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.worker.adapters.pytorch import run_facts
+from paramserver.worker.adapters.pytorch.connection import Connection
+from paramserver.worker.adapters.pytorch.gradients.collector import Scaling
+from paramserver.worker.adapters.pytorch.gradients.final_gradients import FinalGradients
+from paramserver.worker.adapters.pytorch.groups import group_loading
+from paramserver.worker.adapters.pytorch.groups.group_model import GroupModel, GroupTracker
+from paramserver.worker.adapters.pytorch.groups.group_weights import GroupWeights, module_of
+from paramserver.worker.adapters.pytorch.hyperparameters import to_torch
+from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
+from paramserver.worker.adapters.pytorch.participant import Participant
+from paramserver.worker.adapters.pytorch.process_group import ProcessGroup, TorchGroup, group_of, is_sharded, local_part
+from paramserver.worker.adapters.pytorch.settings import Settings
+from paramserver.worker.adapters.pytorch.weights import frozen, loading
+from paramserver.worker.api.client import Client
+from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.api.run_identity import RunIdentity
+from paramserver.worker.environment import RANK, RANKS, rank_from_environment
+from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
+from paramserver.worker.push.gradients import Norms
+from paramserver.worker.push.initial_values import SentByCaller
+from paramserver.worker.shares.connections import Connections
+from paramserver.worker.shares.initial import with_values
+from paramserver.worker.shares.steps import SharedSteps
+from paramserver.worker.types.spec import Asynchronous
+
+log = logging.getLogger("paramserver")
+
+
+class MultiProcess(Participant):
+    gradients: FinalGradients
+
+    def __init__(
+        self,
+        owner: torch.optim.Optimizer,
+        optimizer: torch.optim.Optimizer | OptimizerSpec,
+        named_parameters: Any,
+        *,
+        process_group: ProcessGroup | None,
+        rank: Any,
+        ranks: int | None,
+        overlap: bool,
+        servers: Any,
+        **options: Any,
+    ) -> None:
+        """`owner` is the optimizer that the script calls. `DistributedOptimizer` documents the other arguments."""
+        super().__init__()
+        if options.get("local_update"):
+            cause = "local_update=True is not supported with DDP, FSDP2 or a process group"
+            raise InvalidArgument(cause, "leave it out; a group sends its gradient only after the backward pass")
+        module = named_parameters if isinstance(named_parameters, torch.nn.Module) else _from_pairs(named_parameters)
+        tensors = ModuleTensors(module, "training with DDP, FSDP2 or a process group")
+        if isinstance(optimizer, OptimizerSpec):
+            optimizer = to_torch(optimizer, list(tensors.parameters.values()))
+        self.settings = Settings(owner, optimizer, options.get("unused"))
+        self._wrappers = [one for one in module.modules() if isinstance(one, DistributedDataParallel)]
+        self._group = group = group_of(tensors.parameters, self._wrappers, process_group)
+        self._averages = not self._wrappers and not any(map(is_sharded, tensors.parameters.values()))
+        """Nothing is known to average the gradients within the group."""
+        self._timeout = options.get("timeout")
+        shapes = {f"tensor {name!r}": (tuple(tensors[name].shape), tensors[name].dtype) for name in tensors}
+        settings = {**options, "rank": rank, "ranks": ranks, "overlap": overlap, "optimizer": type(optimizer), **shapes}
+        group.agree("DistributedOptimizer", settings, self._timeout)
+        rank, ranks = _rank_of(group, rank, ranks)
+        self._weights = GroupWeights(tensors, group, optimizer.param_groups)
+        self._options = options
+        self._asynchronous = isinstance(options.get("mode"), Asynchronous)
+        self._in_flight = self._replaying = self._restored = self._warned = False
+        with contextlib.ExitStack() as undo:
+            initial = self._weights_digest()
+            self._real = self._open(undo, servers, rank=rank, ranks=ranks, **options)
+            self._divide()
+            undo.callback(lambda: self._steps.close())
+            self._steps.pull(self._timeout)
+            self._weights.copy_in()
+            self._shared = GroupModel(group, self._real, self.begin_step)
+            self.model = self._shared  # type: ignore[assignment]
+            self._opened_at = self._shared.step
+            current = all(group.collect(lambda: initial == self._weights_digest()))
+            group.decide(lambda: self._identify(initial, current))
+            # A single group has the complete mean, so it may change it. So has each group in asynchronous training.
+            watch = overlap and self._shared.ranks > 1 and not self._asynchronous
+            self.gradients = FinalGradients(self._weights.parameters, watch=watch)
+            undo.callback(self.gradients.close)
+            self._closing = undo.pop_all()
+
+    def _open(
+        self,
+        undo: contextlib.ExitStack,
+        servers: Any,
+        name: str,
+        store_frozen: bool,
+        unused: str | None,
+        **options: Any,
+    ) -> Model | None:
+        """Returns the model in the first process."""
+        group, weights, timeout = self._group, self._weights, self._timeout
+        clients, models = list[Client](), list[Model]()
+        if "tables" in options or options.pop("initial_rows", None):
+            raise InvalidArgument("a process group cannot train embedding tables", "make each process a rank")
+
+        def connect() -> list[str]:
+            connection = Connection(servers, timeout, self.settings.TIMEOUT_S)
+            undo.callback(connection.close)
+            clients.append(connection.client)
+            return frozen.local_names(connection.client, name, weights.frozen(), store_frozen, timeout)
+
+        marks = weights.keep_local(group.decide(connect))
+        self._connections = Connections(group, clients[0] if group.leads else servers)
+        undo.callback(self._connections.close)
+
+        def open_model(values: SentByCaller) -> None:
+            tensors, initial = weights.specs(), values if options["rank"] in (0, "any") else None
+
+            def open_with(found: ModelSpec | None = None, **optimizers: Any) -> Model:
+                specs = frozen.tensors_for(tensors, marks, found)
+                return clients[0].model(name, specs, initial=initial, **optimizers, **options)
+
+            models.append(undo.enter_context(self.settings.open_model(clients[0], open_with, cast(Any, weights))))
+
+        with_values(self._connections, open_model, weights.values, timeout)
+        return models[0] if models else None
+
+    def _weights_digest(self) -> bytes:
+        trained = (one for one in self._weights.parameters.values() if one.requires_grad)
+        return run_facts.weights_digest(local_part(one).detach().requires_grad_() for one in trained)
+
+    def _identify(self, initial: bytes, current: bool) -> None:
+        client, facts = self._connections.client, run_facts.hyperparameters(self.settings.optimizer.param_groups)
+        self._run = RunIdentity(client, self._shared.real, facts, initial, lambda: current, self._timeout)
+
+    def check_run(self, check: Callable[[RunIdentity], None]) -> None:
+        self._group.decide(lambda: check(self._run))
+
+    def _divide(self) -> None:
+        """Give each process its share of the model that the first one has opened."""
+        norms = Norms(self._options.get("clip_norm"), self._options.get("reject_norm"))
+        self._steps = SharedSteps(self._connections, self._real, norms)
+        self._weights.attach(self._steps, self._options)
+
+    # --- a step
+
+    @property
+    def processes(self) -> int:
+        return self._shared.ranks * self._group.size
+
+    @property
+    def waiting(self) -> bool:
+        return self._in_flight
+
+    def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        if not self._in_flight:
+            self._submit(scaling)
+            self._in_flight = True
+        self._weights.copy_in(self._steps.wait(timeout))
+        self._shared.run(self._warn_if_identical)
+        self.gradients.discard()
+        self._in_flight, self._replaying, self.started = False, False, True
+        if self._group.leads:
+            self._run.stepped()
+        return True
+
+    def _submit(self, scaling: Scaling | None) -> None:
+        """Check the step in every process, and begin it."""
+        parameters = self._weights.parameters
+
+        def own() -> list[Any]:
+            overflow = scaling is not None and scaling.overflow
+            if not overflow:
+                self.gradients.check_unchanged(unscaled=scaling is not None and scaling.scale is None)
+            present = [name for name, one in parameters.items() if one.grad is not None]
+            return [overflow, [str(one) for one in self.settings.current()], present]
+
+        overflows, groups, present = zip(*self._group.collect(own), strict=True)
+        _check_equal(groups, present)
+        buffers = self._check_weights(may_restore=False)
+        if not self.started:
+            self._group.decide(self._check_resumed)
+        if self.tracker is not None:
+            self.tracker.before_step()
+        skip = any(overflows) or self._replaying
+        names = self._updated(set(present[0]))
+        if self._averages and self._group.size > 1:
+            for parameter in parameters.values():
+                self._group.average(parameter.grad)
+        factor = None if scaling is None or scaling.scale is None else 1 / float(scaling.scale)
+        names = [] if skip else names
+        codecs = self._weights.copy_out(names, buffers, factor)
+        hyperparameters = self.settings.for_step(replaying=self._replaying)
+        self._steps.push(names, buffers, hyperparameters, skip=skip, codecs=codecs, resting=self._weights.resting)
+
+    def _updated(self, present: set[str]) -> list[str]:
+        """The parameters that the step updates. Raises InvalidArgument for one that must have a gradient."""
+        unused, never = self.settings.unused, self._options.get("frozen", ())
+        trained = [name for name in self._steps.share.places if name in self._weights.parameters and name not in never]
+        if unused == "error" and (missing := [name for name in trained if name not in present]):
+            named = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
+            raise InvalidArgument(named, "was it part of the loss? unused='zeros' counts it as zeros")
+        return [name for name in trained if name in present or unused != "skip"]
+
+    def _warn_if_identical(self) -> None:
+        if steps_of(model := self._shared.real).identical and not self._warned:
+            self._warned = True
+            log.warning(
+                "all ranks of model %r sent identical gradients in step %d, so they probably use the same batches; "
+                "give each group its own data",
+                model.name,
+                model.step - 1,
+            )
+
+    @contextlib.contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Enter `no_sync()` of the DDP wrapper. Nothing is sent to the servers before `step()` in any case."""
+        with contextlib.ExitStack() as stack:
+            for wrapper in self._wrappers:
+                stack.enter_context(wrapper.no_sync())
+            yield
+
+    # --- resuming
+
+    def _new_tracker(self, objects: dict[str, Any]) -> GroupTracker:
+        arguments = self._weights, self.settings.param_groups, objects, self._timeout, self._check_before_first_step
+        return GroupTracker(self._group, self._shared, *arguments)
+
+    def rewind(self) -> None:
+        step = self._steps.step - 1
+        try:
+            if not self._asynchronous:  # otherwise the blocks share no earlier version, and the newest weights serve
+                self._steps.pull(self._timeout, step)
+        except Gone:
+            if self._group.leads:
+                log.warning("step %d is repeated to restore the tracked state, but with newer weights", step)
+            self._steps.pull(self._timeout)
+        self._weights.copy_in()
+        self._steps.repeat_last_step()
+        self._replaying = True
+        self._shared.run(lambda: None)
+
+    def accept_checkpoint(self, step: int) -> None:
+        current = self._shared.step
+
+        def check() -> None:
+            if step not in (current, current + self._replaying):
+                raise FailedPrecondition(
+                    f"the checkpoint of step {step} is {'older' if step < current else 'newer'} than model "
+                    f"{self._shared.name!r}, which is at step {current} on the servers",
+                    "resume from the servers with track(), or restore them from a file with `paramserver model load`",
+                )
+
+        self._group.decide(check)
+        self._restored = True
+
+    def _check_resumed(self) -> None:
+        """Reject or report a first step after a restart that would not continue the run."""
+        if self.tracker is None and self._opened_at and not self._restored:
+            resumes = f"model {self._shared.name!r} resumes at step {self._shared.step} without track()"
+            hint = "call optimizer.track(scheduler=scheduler, ...) before the loop"
+            if "initial_lr" in self.settings.param_groups[0]:
+                raise FailedPrecondition(f"{resumes}, so its learning rate schedule would start again", hint)
+            log.warning("%s: the script must restore its schedule, data and random state itself; or %s", resumes, hint)
+
+    # --- weights that were changed outside a step
+
+    def take_loaded_weights(self) -> None:
+        self._check_weights(may_restore=True)
+
+    def _check_weights(self, *, may_restore: bool) -> list[str]:
+        """Returns the buffers that have changed. Raises FailedPrecondition for a change that the step would undo."""
+        weights, timeout = self._weights, self._timeout
+        parameters, buffers = weights.changed()
+        if not parameters:
+            return buffers
+        # In asynchronous training, replacing the model would drop the steps of other ranks.
+        if not (self.started or self._opened_at or self._asynchronous):
+            loader = group_loading.replace_model(self._connections, self._steps, weights, timeout)
+            self._steps.close()
+            self._divide()
+            group_loading.check_same(self._steps, weights, loader, timeout)
+            weights.accept(parameters)
+            weights.resting = []
+            if self.tracker is not None:
+                self.tracker.store_again()
+            return buffers
+        if may_restore and group_loading.were_loaded_before(self._steps, weights, parameters, timeout):
+            weights.copy_in()
+            return []
+        raise loading.changed_error(parameters, self._shared.step)
+
+    def broadcast_parameters(self) -> None:
+        if self._in_flight:
+            raise FailedPrecondition(f"step {self._shared.step} is in flight", "step() first")
+        if not self._replaying:
+            self._steps.pull(self._timeout)
+        self._weights.copy_in()
+        self._shared.run(lambda: None)
+
+    def broadcast_buffers(self, module: torch.nn.Module) -> None:
+        """Raises FailedPrecondition, because every step already synchronizes the buffers of a group."""
+        raise FailedPrecondition(
+            "broadcast_buffers() is not available for a process group",
+            "pass the module to the optimizer, which then synchronizes its buffers in every step",
+        )
+
+    def close(self) -> None:
+        if self.tracker is not None:
+            self.tracker.close()
+        self._closing.close()
+
+
+def _check_equal(groups: Sequence[list[str]], present: Sequence[list[str]]) -> None:
+    """Check the hyperparameters and the names of the gradients that each process has."""
+    for index, own in enumerate(groups):
+        if own != groups[0]:
+            raise FailedPrecondition(
+                f"process {index} of the group has the hyperparameters {own}, and process 0 has {groups[0]}",
+                "step the scheduler in every process",
+            )
+    if differing := {name for own in present for name in set(present[0]) ^ set(own)}:
+        raise InvalidArgument(
+            f"only some processes of the group have a gradient for {min(differing)!r}",
+            "with DistributedDataParallel, pass find_unused_parameters=True",
+        )
+
+
+def _from_pairs(pairs: Any) -> torch.nn.Module:
+    try:
+        return module_of((name.removeprefix("module."), tensor) for name, tensor in pairs)
+    except (TypeError, ValueError, AttributeError):
+        raise InvalidArgument("named_parameters", "expected the module, or net.named_parameters()") from None
+
+
+def _rank_of(group: TorchGroup, rank: Any, ranks: int | None) -> tuple[Any, int]:
+    """The group's rank and the number of groups. RANK and WORLD_SIZE count processes, so they do not apply as such."""
+    own = group.collect(lambda: os.environ.get(RANK[0], ""))
+    if own[0] and len(set(own)) == 1:  # a launcher has started the whole group as one worker
+        names = (RANK[0], RANKS[0])
+        return rank_from_environment(rank, ranks, {name: os.environ.get(name, "") for name in names})
+    world, first = dist.get_world_size(), group.ranks[0]
+    if rank is None and (world % group.size or group.ranks != list(range(first, first + group.size))):
+        raise InvalidArgument(
+            f"the rank of the group of processes {group.ranks} is not evident",
+            "pass rank= and ranks=, which count groups",
+        )
+    return first // group.size if rank is None else rank, world // group.size if ranks is None else ranks

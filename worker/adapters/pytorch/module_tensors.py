@@ -1,0 +1,85 @@
+"""The parameters and buffers of a module that may be wrapped or sharded, under the names of the plain module."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+from torch.nn.parallel import DataParallel, DistributedDataParallel
+
+from paramserver.worker.adapters.pytorch.embeddings import check_no_tables
+from paramserver.worker.adapters.pytorch.process_group import check_supported, reshard
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+_WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
+"""The attributes under which `torch.compile` and activation checkpointing keep a module."""
+
+
+class ModuleTensors:
+    def __init__(self, module: torch.nn.Module, feature: str) -> None:
+        """Collect the tensors of the state dict. `feature` names the caller in errors. Raises InvalidArgument."""
+        if not isinstance(module, torch.nn.Module):
+            raise InvalidArgument(f"net {type(module).__name__}", "expected a torch.nn.Module")
+        check_no_tables(module, feature)
+        self.module = module
+        self._places: dict[str, tuple[torch.nn.Module, str]] = {}
+        self.aliases: dict[str, list[str]] = {}
+        """The further names of each tensor, by its first name."""
+        self.parameters: dict[str, torch.nn.Parameter] = {}
+        self.buffers: dict[str, torch.Size] = {}
+        first: dict[int, str] = {}
+        reshard(module)
+        for name, owner, attribute in _walk(module, ""):
+            tensor = getattr(owner, attribute)
+            if torch.nn.parameter.is_lazy(tensor):
+                raise InvalidArgument(f"tensor {name!r} is not initialized", "run one forward pass first")
+            check_supported(name, tensor)
+            if not tensor.numel():
+                continue
+            if first.setdefault(id(tensor), name) != name:
+                self.aliases[first[id(tensor)]].append(name)
+                continue
+            self._places[name], self.aliases[name] = (owner, attribute), []
+            if attribute in owner._parameters:
+                self.parameters[name] = tensor
+            else:
+                self.buffers[name] = tensor.shape
+
+    def __getitem__(self, name: str) -> torch.Tensor:
+        """A buffer is looked up again, because a module may replace it with another tensor."""
+        return self.parameters[name] if name in self.parameters else getattr(*self._places[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._places)
+
+    def check_unchanged(self) -> None:
+        """Raises FailedPrecondition if a parameter was added or replaced, or a buffer has another shape."""
+        reshard(self.module)
+        known = {id(one) for one in self.parameters.values()}
+        present = {id(one): name for name, one in self.module.named_parameters() if one.numel()}
+        changed = [name for name, one in self.parameters.items() if id(one) not in present]
+        for name in changed + [name for key, name in present.items() if key not in known]:
+            raise FailedPrecondition(
+                f"parameter {name!r} was added, replaced or removed after the module was handed to paramserver",
+                "finish building, sharding and loading the module first",
+            )
+        for name, shape in self.buffers.items():
+            if getattr(self[name], "shape", None) != shape:
+                raise FailedPrecondition(
+                    f"buffer {name!r} no longer has the shape {tuple(shape)}", "register it with persistent=False"
+                )
+
+
+def _walk(module: torch.nn.Module, prefix: str) -> Iterator[tuple[str, torch.nn.Module, str]]:
+    if any(kind.__name__ == "FullyShardedDataParallel" for kind in type(module).__mro__):
+        raise InvalidArgument(
+            "FullyShardedDataParallel (FSDP1) is not supported, because its flat shards have no names",
+            "use torch.distributed.fsdp.fully_shard (FSDP2)",
+        )
+    for attribute, tensor in (*module._parameters.items(), *module._buffers.items()):
+        if tensor is not None and attribute not in module._non_persistent_buffers_set:
+            yield prefix + attribute, module, attribute
+    wrapper = isinstance(module, DistributedDataParallel | DataParallel)
+    for name, child in module._modules.items():
+        if child is not None:
+            yield from _walk(child, prefix if wrapper or name in _WRAPPED else f"{prefix}{name}.")

@@ -1,0 +1,123 @@
+"""Resumes a loop with several optimizers, such as a GAN's.
+
+The first optimizer that calls `track()` keeps the records. The other optimizers of its thread and rank are its
+followers. Each record also holds their state and step, and is durable before any of them submits a step. A restart
+takes every model back to its recorded step, so the steps that were already applied are repeated without effect.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from paramserver.worker.adapters.pytorch.state.optimizer_state import OptimizerState
+from paramserver.worker.api.model import Model
+from paramserver.worker.errors import FailedPrecondition
+
+if TYPE_CHECKING:
+    from paramserver.worker.adapters.pytorch.state.tracking import Tracker
+
+log = logging.getLogger("paramserver")
+
+
+class Follower:
+    """Takes the place of a `Tracker` for an optimizer whose state is in another optimizer's records."""
+
+    def __init__(self, tracker: Tracker, own: Tracker, rewind: Callable[[int], None], groups: list[Any]) -> None:
+        """`own` is a tracker of this optimizer, which stores nothing. `rewind` takes its model back to a step."""
+        self._tracker, self._rewind, self._groups = tracker, rewind, groups
+        self.model: Model = own.model
+        self.state: OptimizerState = own.state
+        self.beginning = own.beginning
+        self._tracks = False
+        self._spent: tuple[int, int] | None = None
+        """The identity and version of one gradient after the last `step()` or `zero_grad()`."""
+        self._carried: weakref.ref[torch.Tensor] | None = None
+        """That gradient, if a backward pass had changed it before the current iteration began."""
+        self._warned = False
+        self.begin, self.epochs, self.enumerate = tracker.begin, tracker.epochs, tracker.enumerate
+        self.scalers = tracker.scalers
+
+    @property
+    def epoch(self) -> int:
+        return self._tracker.epoch
+
+    def track(self, objects: Mapping[str, Any]) -> bool:
+        """Add the objects of this optimizer's own `track()`. Returns False if that call is repeated or late."""
+        if self._tracks or self._tracker.begun:
+            return False
+        self._tracker.track_for(self, objects)
+        self._tracks = True
+        return True
+
+    # --- resuming
+
+    def find(self, record: Mapping[str, Any]) -> Mapping[str, Any] | None:
+        """This optimizer's part of a record: by name, or by position if the models were loaded under other names."""
+        parts, followers = record.get("followers", ()), self._tracker.followers
+        known = {one.model.name for one in followers}
+        unknown = [part for part in parts[followers.index(self) :][:1] if part["model"] not in known]
+        return next((part for part in parts if part["model"] == self.model.name), next(iter(unknown), None))
+
+    def resume(self, record: Mapping[str, Any] | None) -> None:
+        """Go back to the recorded step. Raises FailedPrecondition if the model has never reached it."""
+        part = None if record is None else self.find(record)
+        name, step, lead = self.model.name, self.model.step, self._tracker.model
+        if part is None:
+            if step:
+                message = "model %r resumes at step %d without tracked state, so it may be out of step with model %r"
+                log.warning(message, name, step, lead.name)
+        elif step < part["step"]:
+            raise FailedPrecondition(
+                f"the optimizers are out of step: model {name!r} is at step {step}, but was at step {part['step']} "
+                f"when model {lead.name!r} began step {lead.step}",
+                "restore all models from the same backup, or start over with new names for all of them",
+            )
+        elif step > part["step"]:
+            self._rewind(part["step"])
+
+    def capture(self) -> dict[str, Any]:
+        gradient = self._gradient()
+        unchanged = gradient is None or self._spent == (id(gradient), gradient._version)
+        self._carried = None if unchanged else weakref.ref(gradient)
+        return {"model": self.model.name, "step": self.model.step, **self.state.capture(buffers=True)}
+
+    def _gradient(self) -> Any:
+        return next((one.grad for group in self._groups for one in group["params"] if one.grad is not None), None)
+
+    # --- the calls of a step, as for a `Tracker`
+
+    def computing(self) -> None:
+        """The backward passes of the other optimizers also compute gradients of this one, so they mean nothing."""
+
+    def zeroed(self) -> None:
+        gradient = self._gradient()
+        self._carried, self._spent = None, None if gradient is None else (id(gradient), gradient._version)
+
+    def before_step(self) -> None:
+        gradient = self._gradient()
+        if self._carried is not None and self._carried() is gradient and gradient is not None and not self._warned:
+            self._warned = True
+            log.warning(
+                "model %r accumulates gradients over several steps of model %r, and a restart would lose them; "
+                "call track() first on the optimizer that steps less often",
+                self.model.name,
+                self._tracker.model.name,
+            )
+        self._tracker.before_step_of(self)
+
+    def after_step(self) -> None:
+        self.zeroed()
+
+    def wait(self) -> None:
+        """No record is stored in this optimizer's model."""
+
+    def store_again(self) -> None:
+        """No record is stored in this optimizer's model."""
+
+    def close(self) -> None:
+        self.state.close()

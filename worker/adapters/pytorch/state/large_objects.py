@@ -1,0 +1,192 @@
+"""Lets `track()` take objects that do not fit into a rank's record, such as an average of the weights.
+
+Its large part must be equal on all ranks. That part joins the shared state (`shared_state.py`), and the
+record holds a mark in its place. A rank uploads its share only when its record is durable, so a complete shared state
+always has the records of all ranks. If the state is incomplete, a restart resumes from the record before.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from paramserver.model.spec import Mode
+from paramserver.wire.records import STATE_BYTES_MAX, Record
+from paramserver.worker.adapters.pytorch.state.shared_state import SharedState
+from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, array_bytes, leaves, placed
+from paramserver.worker.adapters.pytorch.state.stateful import Tracked
+from paramserver.worker.adapters.pytorch.state.tracking import Tracker
+from paramserver.worker.api import plain_data
+from paramserver.worker.api.model import Model
+from paramserver.worker.errors import InvalidArgument
+
+MARK = "paramserver.shared"
+OBJECTS = "tracked"
+"""The key of the large objects in the shared state."""
+ROOM_BYTES = STATE_BYTES_MAX - (8 << 10)
+"""The bytes of arrays that a record takes. The random state needs more than the rest."""
+REST_BYTES = 64 << 10
+"""The bytes of a large object's arrays that may stay in the record."""
+
+
+class SharingTracker(Tracker):
+    def __init__(
+        self, shared: SharedState, model: Model, weights: Any, groups: Any, objects: Mapping[str, Any], *more: Any
+    ) -> None:
+        """`Tracker` documents the arguments after `shared`."""
+        self._shared = shared
+        self._room = ROOM_BYTES
+        self._large: dict[str, Any] = {}
+        """While a record is captured: the large part of each large object."""
+        self._stored_objects: Mapping[str, Any] = {}
+        """The same for the record that is restored."""
+        self._leaving = False
+        """The script ends with an error, so the other ranks may never send their shares."""
+        self._handled = sys.exception()
+        self._fixed = model.spec.mode is Mode.FIXED
+        # Sources of batches differ between ranks.
+        self._plain = {name: one for name in sorted(objects) if not (one := Tracked(name, objects[name])).is_source}
+        for name in self._plain:
+            plain_data.dumps(self._get_state(name), f"the state of {name}", STATE_BYTES_MAX)
+        Snapshot({OBJECTS: self._large})  # rejects what cannot be stored
+        self._large = {}
+        super().__init__(model, weights, groups, {k: v for k, v in objects.items() if k not in self._plain}, *more)
+        for name in self._plain:
+            self.state.objects[name] = tracked = Tracked(name, objects[name])
+            tracked.get, tracked.set = partial(self._get_state, name), partial(self._set_state, name)
+        self.state.objects = dict(sorted(self.state.objects.items()))
+
+    def _get_state(self, name: str) -> Any:
+        """The object's state, with the mark in place of its large part if it does not fit."""
+        state = self._plain[name].get()
+        size = array_bytes(state)
+        if size <= self._room:
+            self._room -= size
+            return state
+        if not self._fixed:
+            raise InvalidArgument(
+                f"the state of {name} takes {size} bytes, and the limit is {STATE_BYTES_MAX} in elastic and "
+                "asynchronous training",
+                "use a fixed number of ranks, which share larger state, or keep it in a buffer of the module",
+            )
+        rest, self._large[name] = _split(state)
+        return rest
+
+    def _set_state(self, name: str, state: Any) -> None:
+        if name in self._stored_objects:
+            self._set_large(name, state, self._stored_objects[name])
+        elif not _has_mark(state):  # at step 0 the script itself has produced the large part
+            self._plain[name].set(state)
+
+    def _set_large(self, name: str, state: Any, large: Any) -> None:
+        """Load a copy, because the object may keep and change what it is given."""
+        tracked = self._plain[name]
+        tracked.set(_merged(state, placed(large, tracked.get(), self.state.devices()[0])))
+
+    def set_objects(self, objects: Mapping[str, Any]) -> None:
+        """Replace only the large parts."""
+        for name, large in objects.items():
+            self._set_large(name, _split(self._plain[name].get())[0], large)
+
+    def close(self) -> None:
+        super().close()
+        self._leaving = sys.exception() is not self._handled
+
+    # --- resuming
+
+    def _newest(self) -> tuple[Record | None, Record | None]:
+        record, own = super()._newest()
+        if record is not None and _needs_store(record):
+            self._shared.open()
+            if (stored := self._shared.step) is None or stored < record.step:
+                record = own = self._get(record.step - 1, record.rank)
+        if record is not None and _needs_store(record) and record.step >= self.model.step - 1:
+            self._stored_objects = self._read_objects(record.step)
+        return record, own
+
+    def _read_objects(self, step: int) -> Mapping[str, Any]:
+        objects: Mapping[str, Any] = self._shared.read(step)[OBJECTS]
+        return objects
+
+    # --- storing
+
+    def large_objects(self) -> dict[str, Any]:
+        """The state of the large objects now."""
+        self._room, self._large = ROOM_BYTES, {}
+        for name in self._plain:
+            self._get_state(name)
+        large, self._large = self._large, {}
+        return large
+
+    def _capture(self, **options: Any) -> bytes:
+        self._room, self._large = ROOM_BYTES, {}
+        record = super()._capture(**options)
+        large, self._large = self._large, {}
+        self._capture_shared(large)
+        return record
+
+    def _capture_shared(self, large: Mapping[str, Any]) -> None:
+        if large and self.model.step:  # the script itself produces the state of step 0
+            self._shared.capture(self.model.step, {OBJECTS: large})
+
+    def _put(self, value: bytes) -> None:
+        super()._put(value)
+        if self._shared.pending:
+            super().wait()
+            self._upload()
+
+    def _upload(self) -> None:
+        self._shared.upload()
+
+    def wait(self) -> None:
+        super().wait()
+        if not self._leaving:
+            self._wait_for_shared()
+
+    def _wait_for_shared(self) -> None:
+        if self._stored:
+            self._upload()  # after an error in `_put`
+        self._shared.wait()
+
+    def _reset(self) -> None:
+        super()._reset()
+        self._stored_objects = {}
+
+
+def _has_mark(state: Any) -> bool:
+    return any(isinstance(one, str) and one == MARK for one in leaves(state).values())
+
+
+def _needs_store(record: Record) -> bool:
+    if not record.step or MARK.encode() not in record.value:
+        return False
+    return _has_mark(plain_data.loads(record.value).get("objects"))
+
+
+def _split(state: Any) -> tuple[Any, Any]:
+    """The state with the mark in place of the innermost item that holds nearly all arrays, and the state with only that
+    item. The rest may differ between ranks, such as a trainer's position, which is stored beside its callbacks."""
+    sizes = {key: array_bytes(item) for key, item in state.items()} if isinstance(state, Mapping) else {}
+    key = max(sizes, key=sizes.__getitem__, default=None)
+    if not sizes or sum(sizes.values()) - sizes[key] > REST_BYTES:
+        return MARK, state
+    rest, large = _split(state[key])
+    return _with(state, key, rest), {key: large}
+
+
+def _merged(rest: Any, large: Any) -> Any:
+    """The inverse of `_split`."""
+    if not isinstance(rest, Mapping) or not isinstance(large, Mapping):
+        return large
+    for key, item in large.items():
+        rest = _with(rest, key, _merged(rest.get(key), item))
+    return rest
+
+
+def _with(state: Mapping[Any, Any], key: Any, value: Any) -> dict[Any, Any]:
+    changed = copy.copy(state) if isinstance(state, dict) else dict(state)
+    changed[key] = value
+    return changed

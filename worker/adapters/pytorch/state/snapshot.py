@@ -1,0 +1,179 @@
+"""Lays out nested state as bytes, of which each rank copies only its share, and compares the state of two ranks.
+
+The bytes are a u64 length, a header of that length, and from the next multiple of 4,096 bytes on the contents of all
+tensors. The header is the state as plain data (`plain_data.py`), in which a description with a digest takes the place
+of each tensor. Equal headers therefore mean equal state.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from paramserver.common.checksum import digest
+from paramserver.worker.adapters.pytorch.weights.fingerprint import fingerprint
+from paramserver.worker.api import plain_data
+from paramserver.worker.device.arrays import check_plain
+from paramserver.worker.errors import InvalidArgument
+
+TENSOR = "paramserver.tensor"
+NO_LIMIT = 1 << 62
+_LENGTH = struct.Struct("<Q")
+_HEADER_ALIGNMENT = 4096
+_TENSOR_ALIGNMENT = 64
+
+
+def digest_of(tensor: torch.Tensor) -> str:
+    """It depends on the type of the device, except for a scalar, which `load_state_dict` may move to another one."""
+    found = fingerprint(tensor.cpu() if tensor.numel() == 1 else tensor) if tensor.numel() else b""
+    return (found if isinstance(found, bytes) else digest([found.cpu().numpy().data])).hex()
+
+
+def mapped(value: Any, change: Callable[[Any, str], Any], path: str = "") -> Any:
+    """A copy of nested dictionaries, lists and tuples with `change(item, path)` in place of every other item."""
+    if isinstance(value, Mapping) and TENSOR not in value:
+        items = ((key, mapped(item, change, f"{path}[{key!r}]" if path else str(key))) for key, item in value.items())
+        return OrderedDict(items) if isinstance(value, OrderedDict) else dict(items)
+    if type(value) in (list, tuple):
+        return type(value)(mapped(item, change, f"{path}[{at}]") for at, item in enumerate(value))
+    return change(value, path)
+
+
+def leaves(value: Any) -> dict[str, Any]:
+    """The items of nested state by their paths."""
+    found: dict[str, Any] = {}
+    mapped(value, lambda item, path: found.setdefault(path, item))
+    return found
+
+
+def placed(value: Any, current: Any, default: torch.device | str) -> Any:
+    """A copy of nested state. Each tensor is on the device that it has in `current`, or else on the default."""
+    devices = {path: one.device for path, one in leaves(current).items() if torch.is_tensor(one)}
+
+    def copied(one: Any, path: str) -> Any:
+        return one.to(devices.get(path, default), copy=True) if torch.is_tensor(one) else plain_data.copy(one)
+
+    return mapped(value, copied)
+
+
+def array_bytes(value: Any) -> int:
+    """The size of all tensors and arrays in nested state."""
+    return sum(one.nbytes for one in leaves(value).values() if _is_dense(one) or isinstance(one, np.ndarray))
+
+
+def _is_dense(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.layout is torch.strided
+
+
+class Snapshot:
+    """Refers to the tensors of the state, so `copy_to` must be called before they change."""
+
+    def __init__(self, state: Mapping[str, Any]) -> None:
+        """Raises InvalidArgument, which names the item that cannot be stored."""
+        self._tensors: list[torch.Tensor] = []
+        self._offsets: list[int] = []
+        self._end = 0
+        described = mapped(state, self._describe)
+        try:
+            self.header = plain_data.dumps(described, "the shared state", NO_LIMIT)
+        except InvalidArgument:
+            mapped(described, lambda item, path: plain_data.dumps(item, path, NO_LIMIT))  # for the item's own name
+            raise
+        self.digest = digest([self.header]).hex()
+        self._start = _aligned(_LENGTH.size + len(self.header), _HEADER_ALIGNMENT)
+        self.size = self._start + self._end
+
+    def _describe(self, item: Any, path: str) -> Any:
+        if not _is_dense(item):
+            return item
+        check_plain(path, item)
+        self._tensors.append(item.detach())
+        self._offsets.append(offset := self._end)
+        self._end = _aligned(offset + item.nbytes, _TENSOR_ALIGNMENT)
+        # The memory layout decides the order in which a norm adds the elements.
+        strides = None if item.is_contiguous() else list(torch.empty_like(item, device="meta").stride())
+        kind = str(item.dtype).removeprefix("torch.")
+        return {TENSOR: [kind, list(item.shape), strides, digest_of(item), offset]}
+
+    def copy_to(self, out: npt.NDArray[np.uint8], places: Iterable[slice]) -> None:
+        """Write these parts of the bytes. Padding is left as it is."""
+        head = np.frombuffer(_LENGTH.pack(len(self.header)) + self.header, np.uint8)
+        target, flat = torch.from_numpy(out)[self._start :], _Flattened(self._tensors)
+        for place in places:
+            part = head[place]
+            out[place][: part.size] = part
+            start, stop = place.start - self._start, place.stop - self._start
+            for at in range(max(bisect_right(self._offsets, start) - 1, 0), bisect_right(self._offsets, stop - 1)):
+                offset = self._offsets[at]
+                low, high = max(start, offset), min(stop, offset + self._tensors[at].nbytes)
+                if low < high:
+                    target[low:high].copy_(flat(at).view(torch.uint8)[low - offset : high - offset])
+        self._tensors = []
+
+
+class _Flattened:
+    """Flattening may copy a tensor, so the last result is kept for the next block."""
+
+    def __init__(self, tensors: list[torch.Tensor]) -> None:
+        self._tensors, self._at, self._flat = tensors, -1, torch.empty(0)
+
+    def __call__(self, at: int) -> torch.Tensor:
+        if at != self._at:
+            tensor = self._tensors[at]
+            self._at, self._flat = at, tensor.contiguous().as_strided((tensor.numel(),), (1,))
+        return self._flat
+
+
+def _aligned(size: int, multiple: int) -> int:
+    return -(-size // multiple) * multiple
+
+
+def header_in(data: npt.NDArray[np.uint8]) -> bytes:
+    return data[_LENGTH.size : _LENGTH.size + _LENGTH.unpack(data[: _LENGTH.size].tobytes())[0]].tobytes()
+
+
+def restored(data: npt.NDArray[np.uint8]) -> dict[str, Any]:
+    """The state, with new tensors on the CPU. Raises InvalidArgument for other bytes than those of a snapshot."""
+    header = header_in(data)
+    contents = torch.from_numpy(data)[_aligned(_LENGTH.size + len(header), _HEADER_ALIGNMENT) :]
+
+    def tensor(item: Any, path: str) -> Any:
+        if not isinstance(item, Mapping):
+            return item
+        try:
+            kind, shape, strides, _, offset = item[TENSOR]
+            dtype = vars(torch)[kind]
+            out = torch.empty_strided(shape, strides, dtype=dtype) if strides else torch.empty(shape, dtype=dtype)
+            return out.copy_(contents[offset : offset + out.nbytes].view(dtype).view(shape)) if out.numel() else out
+        except (ValueError, TypeError, KeyError, RuntimeError) as error:
+            raise InvalidArgument(f"{path} cannot be read: {error!r}", "was it written by a newer client?") from None
+
+    state: dict[str, Any] = mapped(plain_data.loads(header), tensor)
+    return state
+
+
+def difference(one: bytes, other: bytes) -> str | None:
+    """Describe the first item in which two headers differ."""
+    first, second = leaves(plain_data.loads(one)), leaves(plain_data.loads(other))
+    for path in first | second:
+        if path not in first or path not in second:
+            return f"{path} exists in only one of them"
+        left, right = first[path], second[path]
+        if isinstance(left, Mapping) and isinstance(right, Mapping):
+            (*form, values, _), (*other_form, other_values, _) = left[TENSOR], right[TENSOR]
+            if form[:2] != other_form[:2]:
+                return f"{path} is {form[0]} {tuple(form[1])} and {other_form[0]} {tuple(other_form[1])}"
+            if (form, values) != (other_form, other_values):
+                return f"{path} has other values" if values != other_values else f"{path} has other strides"
+        elif plain_data.dumps(left, path, NO_LIMIT) != plain_data.dumps(right, path, NO_LIMIT):
+            return (
+                f"{path} has other values" if isinstance(left, bytes) else f"{path} is {left!r:.80} and {right!r:.80}"
+            )
+    return None

@@ -1,0 +1,258 @@
+"""Reads and restores the state of what `track()` is given: objects, data loaders and random number generators."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import logging
+import random
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from paramserver.worker.adapters.pytorch.state.loader_workers import reporting_workers
+from paramserver.worker.adapters.pytorch.state.random_state import random_state as random_state
+from paramserver.worker.adapters.pytorch.state.random_state import random_state_kept
+from paramserver.worker.adapters.pytorch.state.random_state import set_random_state as set_random_state
+from paramserver.worker.adapters.pytorch.state.running_totals import RunningTotals
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+log = logging.getLogger("paramserver")
+
+
+class Tracked:
+    """An object with `state_dict` and `load_state_dict`, or a random number generator."""
+
+    def __init__(self, name: str, target: Any) -> None:
+        """Raises InvalidArgument for anything else."""
+        self.name = name
+        self.target = target
+        self.get: Callable[[], Any]
+        self.set: Callable[[Any], object]
+        self.is_source = True
+        """Whether it advances before the forward pass, as a source of batches does, instead of after the step."""
+        self.is_counters = isinstance(target, Mapping) and "loader" not in name
+        """A mapping may advance at either time. It is restored both as a source and as any other object."""
+        if isinstance(target, torch.Generator):
+            self.get, self.set = target.get_state, target.set_state
+        elif isinstance(target, np.random.Generator):
+            self.get = lambda: target.bit_generator.state
+            self.set = lambda state: setattr(target.bit_generator, "state", state)
+        elif isinstance(target, random.Random):
+            self.get, self.set = target.getstate, target.setstate
+        elif callable(getattr(target, "state_dict", None)) and callable(getattr(target, "load_state_dict", None)):
+            self.get, self.set = target.state_dict, target.load_state_dict
+            iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)  # such as Sequential
+            self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
+        else:
+            loader = isinstance(target, torch.utils.data.DataLoader)
+            raise InvalidArgument(
+                f"track({name}=...): a {type(target).__name__} has no state_dict() and load_state_dict()",
+                "use torchdata.stateful_dataloader.StatefulDataLoader, which takes the same arguments"
+                if loader
+                else "",
+            )
+
+
+class TrackedLoader(Tracked):
+    """A `StatefulDataLoader`. Its iterators report each fetch, because a step begins just before its first batch."""
+
+    def __init__(self, name: str, loader: Any, fetch: Callable[[TrackedLoader, Iterator[Any]], Any]) -> None:
+        """`fetch(self, iterator)` is called in place of `next(iterator)`."""
+        super().__init__(name, loader)
+        self.get, self.set = self._state, self._restore
+        self.passes = 0
+        """How many passes over the data have begun."""
+        self.position = 0
+        """How many batches the current pass has yielded, also before a restart."""
+        self.carries = False
+        """Whether a step has ever continued past the end of a pass."""
+        self.counts_from_0 = False
+        """Whether the script may take the middle of a resumed pass for its beginning."""
+        self._restored: dict[str, Any] | None = None
+        """The state from which the next pass continues."""
+        self._workers: dict[int, dict[str, bytes]] = {}
+        """The random state of each worker process after its last batch that the script has received."""
+        self._exhausted = True
+        self._abandoned = False
+        """Whether persistent workers have drawn random numbers for batches that the script never received."""
+        self._fetches = 0
+        """The batches that this process has fetched since `count_batches`."""
+        self._counts: list[int] = []
+        self._skipped = 0
+        """The batches of the current pass that were fetched before a restart."""
+        self._totals: RunningTotals | None = None
+        self._kind = kind = type(loader)
+
+        def iterate(_: Any) -> Iterator[Any]:
+            return _Batches(self._begin_pass(), lambda iterator: fetch(self, iterator))
+
+        # `for` looks `__iter__` up on the class, so the loader gets a subclass of its own.
+        loader.__class__ = type(kind.__name__, (kind,), {"__iter__": iterate, "__module__": kind.__module__})
+
+    def close(self) -> None:
+        self.target.__class__ = self._kind
+        if self.target.persistent_workers:
+            self.target.load_state_dict({})  # drops the workers, which attach their random state to each batch
+
+    def check_iterator(self) -> None:
+        """Raises FailedPrecondition if batches come from an iterator that a restart could not restore."""
+        if not self.passes and getattr(self.target, "_iterator", None) is not None:
+            raise FailedPrecondition(f"iter({self.name}) was called before track()", "call track() first")
+
+    def next(self, iterator: Iterator[Any]) -> Any:
+        if self._skipped and self._totals is None:
+            self._totals = RunningTotals(self.name, self._skipped)
+        try:
+            batch = next(iterator)
+        except StopIteration:
+            if self._totals is not None:
+                self._totals.check()
+            self._skipped, self._totals = 0, None
+            self._exhausted = True
+            self._counts += [0, 0][len(self._counts) :]  # a step at the end of a pass may have fewer batches
+            raise
+        if self.target.num_workers:
+            batch, worker, states = batch
+            self._workers[worker] = states
+        self.position += 1
+        self._fetches += 1
+        return batch
+
+    def count_batches(self) -> None:
+        """A step's backward pass begins. A script that fetches ahead shows it by fetching more for its first step."""
+        count, self._fetches = self._fetches, 0
+        if len(self._counts) == 1 and self._counts[0] > count > 0:
+            log.warning(
+                "%s gave %d batches to the first step and %d to the second, so a batch is fetched before the previous "
+                "step() or only looked at, and a restart skips or repeats batches; fetch each step's batches after the "
+                "previous step(), and leave prefetching to num_workers=",
+                self.name,
+                self._counts[0],
+                count,
+            )
+        self._counts = [*self._counts, count][:2]
+
+    def step_done(self) -> None:
+        self._fetches = 0
+
+    @property
+    def epoch(self) -> int | None:
+        """The epoch of a `DistributedSampler`, which is not part of the loader's state."""
+        samplers = (self.target.sampler, self.target.batch_sampler, getattr(self.target.batch_sampler, "sampler", None))
+        epochs = (getattr(sampler, "epoch", None) for sampler in samplers)
+        return next((epoch for epoch in epochs if isinstance(epoch, int)), None)
+
+    def _state(self) -> dict[str, Any] | None:
+        if self._restored is not None or not self.passes:
+            return self._restored  # asking the loader would start a pass
+        return {
+            "state": self.target.state_dict(),
+            "epoch": self.epoch,
+            "passes": self.passes,
+            "position": self.position,
+            "carries": self.carries,
+            "workers": self._workers,
+            "abandoned": self._abandoned,
+            "generator": None if self.target.generator is None else self.target.generator.get_state(),
+        }
+
+    def _restore(self, state: dict[str, Any] | None) -> None:
+        self._restored = state
+        if state is not None:
+            self.passes, self.position, self.carries = state["passes"], state["position"], state["carries"]
+            self.target.load_state_dict(state["state"])
+
+    def enumerate(self) -> Iterator[tuple[int, Any]]:
+        batches = iter(self.target)
+        self.counts_from_0 = False
+        return enumerate(batches, self.position)
+
+    def ended_within_step(self) -> None:
+        """A pass has ended with gradients that no step has used. Raises FailedPrecondition if a restart may be why."""
+        if self.counts_from_0 and not self.carries:
+            raise FailedPrecondition(
+                f"the resumed epoch of {self.name} ended with accumulated gradients and no step(); enumerate() counts "
+                "from 0 after a restart, so a test such as `i + 1 == len(loader)` misses the last batch",
+                "write the loop as `for i, batch in optimizer.enumerate(loader)`",
+            )
+        self.carries = True
+
+    def _iterator(self) -> Iterator[Any]:
+        with self._starting_workers():
+            return self._kind.__iter__(self.target)
+
+    def _starting_workers(self) -> contextlib.AbstractContextManager[None]:
+        return reporting_workers(self.target, self._workers) if self.target.num_workers else contextlib.nullcontext()
+
+    def _new_pass(self) -> Iterator[Any]:
+        self.passes, self.position, self.counts_from_0 = self.passes + 1, 0, False
+        self._skipped, self._totals = 0, None
+        if self.target.persistent_workers:
+            self._abandoned |= not self._exhausted
+        else:
+            self._workers = {}
+        self._exhausted = False
+        return self._iterator()
+
+    def _begin_pass(self) -> Iterator[Any]:
+        restored = self._restored
+        if restored is None:
+            return self._new_pass()
+        finished = restored["state"].get("_iterator_finished", False)
+        if restored["epoch"] != self.epoch and not (finished and self.epoch):
+            raise FailedPrecondition(
+                f"{self.name} resumes in epoch {restored['epoch']}, but the script has set epoch {self.epoch}",
+                "write the loop as `for epoch in optimizer.epochs(n)`, which starts at the right epoch",
+            )
+        self._restored = None
+        self._exhausted = finished
+        self._resume_workers(restored)
+        with random_state_kept(), self._starting_workers():  # the original run created no iterator at this point
+            self.target.state_dict()  # creates the iterator from the loaded state
+        if restored.get("generator") is not None and self.target.generator is not None:
+            self.target.generator.set_state(restored["generator"])
+        if finished:
+            return self._new_pass()
+        self.counts_from_0, self._skipped = self.position > 0, self.position
+        return self._iterator()
+
+    def _resume_workers(self, restored: dict[str, Any]) -> None:
+        """Choose the random state with which the workers start, and warn if it cannot be the right one."""
+        loader, dataset = self.target, self.target.dataset
+        self._workers, self._abandoned = restored.get("workers", {}), restored.get("abandoned", False)
+        if not any(self._workers.values()) or (self._exhausted and not loader.persistent_workers):
+            return
+        if isinstance(dataset, torch.utils.data.IterableDataset):
+            if not hasattr(dataset, "state_dict") and inspect.isgeneratorfunction(type(dataset).__iter__):
+                self._workers = {}  # the loader fetches the earlier batches of the pass again
+                cause = "persistent_workers=True is used with an IterableDataset" * loader.persistent_workers
+            else:
+                cause = "an IterableDataset that restores its own state may draw other numbers while doing so"
+        elif loader.snapshot_every_n_steps != 1 or not loader.in_order:
+            cause = "snapshot_every_n_steps or in_order does not have its default value"
+        else:
+            cause = "persistent_workers=True is used, and an earlier pass was left before its end" * self._abandoned
+        if cause:
+            message = "%s: random augmentation in the loader's workers (num_workers) may differ after this restart: %s"
+            log.warning(message, self.name, cause)
+
+
+class _Batches:
+    def __init__(self, iterator: Iterator[Any], fetch: Callable[[Iterator[Any]], Any]) -> None:
+        self._iterator: Any = iterator
+        self._fetch = fetch
+
+    def __iter__(self) -> _Batches:
+        return self
+
+    def __next__(self) -> Any:
+        return self._fetch(self._iterator)
+
+    def __len__(self) -> int:
+        return len(self._iterator)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._iterator, name)

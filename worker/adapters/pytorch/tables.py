@@ -1,0 +1,172 @@
+"""The embedding tables that a `DistributedOptimizer` trains: their specs, learning rates and gradients."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+import torch
+
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.optimizers import OptimizerSpec, adam, sgd
+from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.keys import Distinct
+from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Flat
+from paramserver.worker.adapters.pytorch.embeddings import check_free, tables_in
+from paramserver.worker.adapters.pytorch.hyperparameters import Hyperparameters
+from paramserver.worker.adapters.pytorch.weights.staging import to_host
+from paramserver.worker.checkpoint.table_import import with_files_opened
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+_OWN_OPTIMIZER = "give the table its own, such as Embedding(..., optimizer=paramserver.adagrad(0.05))"
+
+
+class ModuleTables:
+    """It is empty for a module without tables."""
+
+    def __init__(self, source: Any, optimizer: Any, hyperparameters: Hyperparameters | None) -> None:
+        """`hyperparameters` is None for an optimizer of paramserver. Raises InvalidArgument, FailedPrecondition."""
+        self._modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
+        self.parameters = {name: module.touched for name, module in self._modules.items()}
+        self.specs: dict[str, TableSpec] = {}
+        self._hyperparameters = hyperparameters
+        self._groups: dict[str, int] = {}
+        """The parameter group whose rate each table follows."""
+        self._first_rates: dict[str, float] = {}
+        for name, module in self._modules.items():
+            check_free(name, module)
+            module._warn_if_initialized(name)
+            self.specs[name] = module._spec(self._choose_optimizer(name, optimizer))
+
+    def _choose_optimizer(self, name: str, optimizer: Any) -> RowOptimizer:
+        module = self._modules[name]
+        if self._hyperparameters is None:
+            return module.optimizer or _for_rows(name, optimizer)
+        groups = optimizer.param_groups
+        at = next((at for at, one in enumerate(groups) if any(p is module.touched for p in one["params"])), None)
+        if at is None and module.optimizer is None:
+            if module.touched.requires_grad:
+                hint = f"add its parameters() to the optimizer, freeze it, or {_OWN_OPTIMIZER}"
+                raise InvalidArgument(f"table {name!r} has no optimizer", hint)
+            return sgd(0.0)
+        group = groups[at or 0]
+        self._groups[name], self._first_rates[name] = at or 0, float(group.get("initial_lr", group["lr"]))
+        return module.optimizer or self._of_group(name, group)
+
+    def _of_group(self, name: str, group: Mapping[str, Any]) -> RowOptimizer:
+        """The group's optimizer at its first rate."""
+        assert self._hyperparameters is not None
+        return _for_rows(name, self._hyperparameters.read([{**group, "lr": self._first_rates[name]}])[0])
+
+    def creation(self, given: Mapping[str, Any] | None, *, sends: bool, found: ModelSpec | None) -> dict[str, Any]:
+        """The arguments for `Client.model`. `given`: the caller's initial rows. `sends`: whether this rank may send
+        initial values. `found`: the existing model, whose learning rates do not matter as each step carries its own."""
+        if not self.specs:
+            return {"initial_rows": given}
+        specs = dict(self.specs)
+        for table in found.tables if found is not None else ():
+            if (own := specs.get(table.name)) is not None:
+                rate = table.optimizer.learning_rate
+                specs[table.name] = replace(own, optimizer=replace(own.optimizer, learning_rate=rate))
+        rows: dict[str, Any] = {
+            name: (np.arange(len(module._pretrained)), module._pretrained.to("cpu", torch.float32).numpy())
+            for name, module in self._modules.items()
+            if sends and module._pretrained is not None
+        }
+        rows |= given or {}
+        for name, module in self._modules.items():
+            if sends and module.padding_idx is not None and module._pretrained is None:
+                rows[name] = _with_zero_row(specs[name].named(name), rows.get(name), module.padding_idx)
+        return {"tables": specs, "initial_rows": (rows or None) if sends else None}
+
+    def attach(
+        self, read: Callable[[str, Distinct], Flat], notify: Callable[[str, torch.Tensor], None]
+    ) -> contextlib.ExitStack:
+        """Connect the modules until the result is closed. `notify` is called when a table's gradient has changed."""
+        attached = contextlib.ExitStack()
+        for name, module in self._modules.items():
+            placeholder, trained = module.touched, module.touched.requires_grad
+            module._connect(partial(read, name), self.specs[name].named(name))
+            module._notify = partial(notify, name, placeholder)
+            placeholder.grad = None
+            attached.callback(module.__dict__.update, _read=None, _notify=None)
+            attached.callback(placeholder.requires_grad_().register_hook(partial(_reject_use, name)).remove)
+            placeholder.requires_grad_(trained)
+        return attached
+
+    def rates(self, groups: Sequence[Mapping[str, Any]]) -> dict[str, float] | None:
+        """The learning rates of this step. Raises FailedPrecondition if another hyperparameter has changed."""
+        rates = {}
+        for name, at in self._groups.items():
+            own, first, now = self.specs[name].optimizer, self._first_rates[name], float(groups[at]["lr"])
+            if self._modules[name].optimizer is not None:
+                # OneCycleLR replaces the group's rate with a fraction of `max_lr`, before or after it was read here.
+                nominal = float(groups[at].get("max_lr", first))
+                now = own.learning_rate * (now / nominal if nominal else 1.0)
+            elif (changed := self._of_group(name, groups[at])) != own:
+                raise FailedPrecondition(
+                    f"the optimizer of table {name!r} changed from {own} to {changed}, but only its rate can change",
+                    f"{_OWN_OPTIMIZER}; if OneCycleLR or CyclicLR changed it, you can pass cycle_momentum=False",
+                )
+            rates[name] = now
+        return rates or None
+
+    def rows(self, unused: str) -> dict[str, Batch]:
+        """The gradients of the tables that the step updates. Raises InvalidArgument, FailedPrecondition."""
+        found = {}
+        gradients = to_host(
+            {name: one for name in self._modules if (one := self._modules[name]._gradient()) is not None}
+        )
+        for name, module in self._modules.items():
+            if module.touched is not self.parameters[name]:
+                cause = f"the parameter of table {name!r} was replaced after the optimizer was created"
+                raise FailedPrecondition(cause, "change the module first, and then create the optimizer")
+            if name in gradients:
+                if self._hyperparameters is not None and name not in self._groups:
+                    raise InvalidArgument(f"table {name!r} was unfrozen, but has no optimizer", _OWN_OPTIMIZER)
+                found[name] = module._batch(gradients[name])
+            elif module.touched.requires_grad and unused == "zeros":
+                found[name] = Batch.empty(self.specs[name])
+            elif module.touched.requires_grad and unused == "error":
+                raise InvalidArgument(
+                    f"table {name!r}: expected a gradient, received none",
+                    "was it part of the loss? unused='zeros' leaves it unchanged",
+                )
+        return found
+
+
+def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
+    """Initial rows that end with the padding row, so that lookups and exports have the zeros that training uses."""
+    zeros = np.array([key]), np.zeros((1, spec.dim), np.float32)
+    if given is None:
+        return zeros
+    given = with_files_opened({spec.name: given}, [spec])[spec.name]
+    return lambda: itertools.chain(given() if callable(given) else [given], [zeros])
+
+
+def _for_rows(name: str, optimizer: OptimizerSpec) -> RowOptimizer:
+    """The same optimizer for the touched rows. Raises InvalidArgument if tables have none."""
+    numbers: dict[str, Any] = dict(optimizer.numbers())
+    if optimizer.kind in ROW_OPTIMIZERS:
+        return cast(RowOptimizer, optimizer)
+    if optimizer.kind == "momentum" and not numbers["momentum"]:
+        return sgd(optimizer.learning_rate, weight_decay=numbers["weight_decay"])
+    if optimizer.kind == "adamw" and not numbers["weight_decay"]:
+        return adam(numbers.pop("learning_rate"), **numbers)
+    what = {"momentum": "SGD with momentum", "adamw": "AdamW with weight decay"}.get(optimizer.kind, optimizer.kind)
+    raise InvalidArgument(f"table {name!r} cannot use the optimizer {what}", _OWN_OPTIMIZER)
+
+
+def _reject_use(name: str, gradient: torch.Tensor | None) -> None:
+    if gradient is not None:
+        raise InvalidArgument(
+            f"the loss uses the parameter of table {name!r}, which is only a placeholder for its rows",
+            "apply a penalty to the module's output, or use weight_decay",
+        )

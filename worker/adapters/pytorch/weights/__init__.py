@@ -1,0 +1,1 @@
+"""Keeps a module's parameters and buffers equal to the values on the servers."""

@@ -1,0 +1,122 @@
+"""Finds the tensors that were changed since they were set to the servers' values.
+
+Most tensors are fingerprinted in full for every check. That would be too slow for a large frozen model, so a *resting*
+tensor is checked by PyTorch's version counter, its address and a sample of its values. Those miss only a write through
+`.data` that changes few elements. To find that too, resting tensors are fingerprinted in full in turn.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
+
+import torch
+
+from paramserver.worker.adapters.pytorch.process_group import local_part
+from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint, differing, fingerprints, was_moved
+
+log = logging.getLogger("paramserver")
+
+FULL_CHECK_BYTES = 8 << 20
+"""The bytes of resting tensors that are fingerprinted in full per step, on average."""
+SAMPLE_ELEMENTS = 256
+SETTLING_STEPS = 8
+"""A tensor that has changed may rest again after this many steps without a change."""
+
+
+class _Glance(NamedTuple):
+    identity: tuple[object, ...]
+    sample: Fingerprint
+
+
+class Changes:
+    def __init__(self, tensor: Callable[[str], torch.Tensor]) -> None:
+        """`tensor` looks up a name. A module may replace a tensor with another."""
+        self._tensor = tensor
+        self._known: dict[str, Fingerprint] = {}
+        self._resting: dict[str, _Glance] = {}
+        self._turns: deque[str] = deque()
+        self._credit = 0
+        self._due: set[str] = set()
+        """The resting tensors that are fingerprinted in full in this step."""
+        self._unsettled: dict[str, int] = {}
+        """By tensor: the steps until it may rest."""
+        self.found: set[str] = set()
+        """The tensors that were found changed, and were not accepted since."""
+
+    def accept(self, names: Iterable[str]) -> None:
+        """Treat the current values of these tensors as the servers'."""
+        for name, known in fingerprints(self._parts(names)).items():
+            self._known[name] = known
+            self._resting.pop(name, None)
+            self.found.discard(name)
+
+    def among(self, names: Iterable[str]) -> list[str]:
+        """Those of the tensors that have changed. The host waits at most twice per device."""
+        parts = self._parts(names)
+        resting = parts.keys() & self._resting.keys() - self.found
+        looks_same = self._looking_same(resting)
+        checked = {name: part for name, part in parts.items() if name not in looks_same or name in self._due}
+        changed = differing(self._known, checked)
+        for name in looks_same.intersection(changed) if len(self._due) < len(self._turns) else ():
+            log.warning(
+                "frozen parameter %r was changed through .data, possibly several steps ago, and the servers and other "
+                "ranks did not have the change until now; change the parameter itself under torch.no_grad()",
+                name,
+            )
+        moved = {name for name, part in checked.items() if was_moved(self._known[name], part)}
+        self._known |= fingerprints(self._parts(moved.difference(changed)))
+        self._resting |= self._glances(resting.difference(looks_same, changed))
+        self.found.update(changed)
+        self.unsettle(changed)
+        return changed
+
+    def unsettle(self, names: Iterable[str]) -> None:
+        self._unsettled.update(dict.fromkeys(names, SETTLING_STEPS))
+
+    def is_settled(self, name: str) -> bool:
+        return name not in self._unsettled
+
+    def begin_step(self, resting: Collection[str]) -> None:
+        """Name the resting tensors. Those that are new among them must have been accepted or checked just now."""
+        self._unsettled = {name: left - 1 for name, left in self._unsettled.items() if left > 1}
+        glances = self._resting | self._glances([name for name in resting if name not in self._resting])
+        self._resting = {name: glances[name] for name in resting}
+        waiting = [name for name in self._turns if name in self._resting]
+        self._turns = deque(dict.fromkeys([*waiting, *self._resting]))
+        self._due, self._credit = set(), self._credit + FULL_CHECK_BYTES
+        while len(self._due) < len(self._turns):
+            size = local_part(self._tensor(self._turns[0])).nbytes
+            if size > self._credit:
+                return
+            self._credit -= size
+            self._due.add(self._turns[0])
+            self._turns.rotate(-1)
+        self._credit = 0
+
+    def _parts(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
+        return {name: local_part(self._tensor(name)) for name in names}
+
+    def _glances(self, names: Collection[str]) -> dict[str, _Glance]:
+        samples = fingerprints({name: _sample(self._tensor(name)) for name in names})
+        return {name: _Glance(_identity(self._tensor(name)), samples[name]) for name in names}
+
+    def _looking_same(self, resting: Iterable[str]) -> set[str]:
+        names = [name for name in resting if _identity(self._tensor(name)) == self._resting[name].identity]
+        known = {name: self._resting[name].sample for name in names}
+        return known.keys() - differing(known, {name: _sample(self._tensor(name)) for name in names})
+
+
+def _identity(tensor: torch.Tensor) -> tuple[object, ...]:
+    local, version = local_part(tensor), 0 if tensor.is_inference() else tensor._version
+    return version, local.data_ptr(), local.dtype, local.shape, local.stride()
+
+
+def _sample(tensor: torch.Tensor) -> torch.Tensor:
+    local = local_part(tensor).detach()
+    span = 1 + sum((size - 1) * stride for size, stride in zip(local.shape, local.stride(), strict=True))
+    stride = span // SAMPLE_ELEMENTS | 1  # odd, so that the sample does not lie in a few columns
+    sample = local.as_strided((-(-span // stride),), (stride,)) if local.numel() else local
+    return sample.clone(memory_format=torch.contiguous_format)

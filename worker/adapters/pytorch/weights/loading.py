@@ -1,0 +1,111 @@
+"""Handles parameters that were changed outside `step()`, usually by `load_state_dict`.
+
+Before a model's first step the new values become its initial weights. A script that is restarted loads the same
+weights again; that is recognized by their digests, and training resumes from the servers' weights. Any other change is
+an error, because the next step would undo it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.common.checksum import digest
+from paramserver.model.spec import Mode
+from paramserver.wire.records import Record
+from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.api.client import Client
+from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
+from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.errors import FailedPrecondition
+
+LOADED = "loaded"
+"""The key of the record with the digests of the loaded weights."""
+_POLL_S = 0.05
+
+
+def changed_error(names: list[str], step: int) -> FailedPrecondition:
+    several = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
+    return FailedPrecondition(
+        f"parameter {names[0]!r}{several} was changed outside step(), and the servers' weights of step {step} would "
+        "overwrite the change; nothing was applied",
+        "load weights before you create the optimizer, or use a new model name to start from them; "
+        "optimizer.broadcast_parameters() undoes the change; DiLoCo allows changes such as clamping",
+    )
+
+
+def were_loaded_before(model: Model, weights: Weights, names: list[str], timeout: float | None) -> bool:
+    """Whether these parameters have the values that were loaded before the model's first step, or only another type."""
+    if not (names := [name for name in names if not weights.was_converted(name)]):
+        return True
+    record, _ = steps_of(model).get_record(0, LOADED, 0, timeout)
+    return record is not None and all(digest_of(*one) in record.value for one in weights.values(names).items())
+
+
+def digest_of(name: str, values: npt.NDArray[np.float32]) -> bytes:
+    return digest([name.encode(), np.ascontiguousarray(values).reshape(-1).data.cast("B")])
+
+
+def make_initial(client: Client, model: Model, weights: Weights, timeout: float | None) -> None:
+    """Replace the initial weights of a model that has made no step. Every rank calls this, and the lowest one loads.
+
+    Raises:
+        FailedPrecondition: the ranks have loaded different weights.
+    """
+    loader = replace_once(client, model, lambda: _load(model, weights, timeout), timeout)
+    with client.model(model.name, timeout=timeout) as reader:  # receives float32, whatever this rank's codec is
+        stored = reader.pull(version=0, timeout=timeout)
+    for name, own in weights.values(weights.parameters).items():
+        if not np.array_equal(own, stored[name], equal_nan=True):
+            raise different(f"rank {model.rank} has loaded other values for {name!r} than rank {loader}")
+
+
+def replace_once(client: Client, model: Model, load: Callable[[], Description], timeout: float | None) -> int | None:
+    """Call `load` on the lowest rank, and open the new generation on every rank. Returns the lowest rank."""
+    steps = steps_of(model)
+    current = steps.description
+    described = client.describe(model.name, timeout=timeout)
+    held = [one.rank for one in described.ranks if one.held]
+    loader = min(held, default=model.rank) if model.spec.mode is Mode.ELASTIC else 0
+    if described.model == current.model and model.rank == loader:
+        described = load()
+    deadline = time.monotonic() + (client.timeout if timeout is None else timeout)
+    while described.model == current.model:
+        if time.monotonic() > deadline:
+            raise different(
+                f"rank {model.rank} changed its parameters before the first step, but rank {loader} did not"
+            )
+        time.sleep(_POLL_S)
+        described = client.describe(model.name, timeout=timeout)
+    steps.reopen(described, timeout)
+    return loader
+
+
+def different(cause: str) -> FailedPrecondition:
+    return FailedPrecondition(cause, "load the same weights on every rank, or load them before creating the optimizer")
+
+
+def _load(model: Model, weights: Weights, timeout: float | None) -> Description:
+    steps = steps_of(model)
+    layout, values = steps.layout, weights.values()
+    checkpoint = Checkpoint(
+        spec=model.spec,
+        step=0,
+        weights=layout.flatten(values),
+        slots=model.spec.optimizer.first_state(layout.elements)[0],
+        scalars=initial_scalars(layout),
+        rates=tuple(sorted(dict(steps.description.rates).items())),
+    )
+    record = Record(LOADED, 0, 0, b"".join(digest_of(*one) for one in values.items()))
+    try:
+        return steps.replace_model(replace(checkpoint, records=(record,)), timeout)
+    except FailedPrecondition:
+        if model.spec.param_groups:
+            raise
+        # An older server keeps no records. A restart then reports the change instead of recognizing it.
+        return steps.replace_model(checkpoint, timeout)

@@ -1,0 +1,291 @@
+"""The parameters and buffers that a `DistributedOptimizer` keeps equal to the servers' values.
+
+Trained parameters change only in `copy_in`; any other change is detected before the next step is submitted. The other
+tensors of a module, its buffers and the parameters outside the optimizer, are stored as buffers: the servers take the
+values of the lowest rank, as DistributedDataParallel takes those of rank 0. Frozen parameters may
+instead stay on the workers (`frozen.py`), and must then never change.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from paramserver.common.listing import listed
+from paramserver.model.spec import TensorSpec
+from paramserver.worker.adapters.pytorch.process_group import is_sharded
+from paramserver.worker.adapters.pytorch.weights.changes import Changes
+from paramserver.worker.adapters.pytorch.weights.frozen import not_stored_error
+from paramserver.worker.adapters.pytorch.weights.staging import Upload, to_host
+from paramserver.worker.device.arrays import check_plain
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+"""Types that parameters may have. The servers keep float32; half-precision parameters are rounded copies of that."""
+EXPECTED = "expected a module, or net.named_parameters(): pairs of name and tensor"
+
+_open: weakref.WeakSet[Weights] = weakref.WeakSet()
+
+
+class Weights:
+    def __init__(
+        self, source: Any, groups: Sequence[Mapping[str, Any]] | None = None, tables: Sequence[torch.Tensor] = ()
+    ) -> None:
+        """Collect the tensors. Raises InvalidArgument.
+
+        Args:
+            source: a module, or pairs of name and parameter.
+            groups: the optimizer's parameter groups; None trains all parameters as one.
+            tables: the placeholders of embedding tables, which are left out.
+        """
+        self._module = source if isinstance(source, torch.nn.Module) else None
+        self._places: dict[str, tuple[torch.nn.Module, str]] = {}
+        """Where the module keeps each tensor, under every name. A buffer may be replaced by another tensor."""
+        self._aliases: dict[str, list[str]] = {}
+        found = checked(source) if self._module is None else self._collect(self._module)
+        group_of = {id(one): index for index, group in enumerate(groups or ()) for one in group["params"]}
+        if missing := group_of.keys() - set(map(id, found.values())):
+            raise InvalidArgument(
+                f"{len(missing)} parameters of the optimizer are not in the module",
+                "pass a module that contains all of them, such as a torch.nn.ModuleDict",
+            )
+        self.placeholders, self._grouped = tables, groups is not None
+        placeholders = set(map(id, tables))
+        found = {name: one for name, one in found.items() if id(one) not in placeholders}
+        trained = [(name, one) for name, one in found.items() if groups is None or id(one) in group_of]
+        self.parameters = checked(trained) if trained or not tables else {}
+        self._groups = {name: group_of.get(id(one), 0) for name, one in self.parameters.items()}
+        others = found if self._module is not None else {}
+        self._buffers = {name: one.shape for name, one in others.items() if name not in self.parameters}
+        if self._buffers and not self.parameters:
+            names = listed(map(repr, self._buffers), ", ")
+            raise InvalidArgument(
+                f"the optimizer trains only embedding tables, so it cannot store {names}",
+                "give frozen parameters to the optimizer too, register constants with persistent=False, or pass only "
+                "the submodule that contains the tables",
+            )
+        self._ids = frozenset(map(id, self.parameters.values()))
+        self.local: dict[str, torch.Tensor] = {}
+        """The frozen parameters that the servers do not store."""
+        self.changes = Changes(self.tensor)
+        self._first_types = {name: one.dtype for name, one in self.parameters.items()}
+        self._copied: Mapping[str, torch.Tensor] = {}
+        """The servers' values that `copy_in` was given."""
+        _open.add(self)
+
+    def _collect(self, module: torch.nn.Module) -> dict[str, Any]:
+        """The tensors of the module's state dict, each under its first name."""
+        first: dict[int, str] = {}
+        for prefix, owner in module.named_modules(remove_duplicate=False):
+            for attribute, tensor in (*owner._parameters.items(), *owner._buffers.items()):
+                if tensor is None or attribute in owner._non_persistent_buffers_set:
+                    continue
+                name = ".".join(part for part in (*prefix.split("."), attribute) if part not in ("", "_orig_mod"))
+                if torch.nn.parameter.is_lazy(tensor):
+                    raise InvalidArgument(f"tensor {name!r} is not initialized", "run one forward pass first")
+                check_plain(name, tensor)
+                if tensor.numel() or attribute in owner._parameters:
+                    self._places[name] = owner, attribute
+                    self._aliases.setdefault(first.setdefault(id(tensor), name), []).append(name)
+        return {name: getattr(*self._places[name]) for name in self._aliases}
+
+    def close(self) -> None:
+        _open.discard(self)
+
+    def specs(self) -> list[TensorSpec]:
+        """The last layer comes first: its gradient is ready first, and blocks are sent in this order.
+
+        With parameter groups, frozen parameters and those of a rarer type come last, so that they share few blocks with
+        the others. The smallest frozen ones are next to the others, as a tensor in a shared block is copied every step.
+        """
+        frozen = set(self.frozen())
+        elements: Counter[torch.dtype] = Counter()
+        for name in self.parameters.keys() - frozen:
+            elements[self.parameters[name].dtype] += self.parameters[name].numel()
+
+        def place(name: str) -> tuple[bool, int]:
+            tensor = self.tensor(name)
+            if name in frozen:
+                return True, tensor.numel()
+            return False, -elements[tensor.dtype] if name in self.parameters else 0
+
+        def spec(name: str, shape: Sequence[int], **role: Any) -> TensorSpec:
+            return TensorSpec(name, tuple(shape), aliases=tuple(self._aliases.get(name, ())[1:]), **role)
+
+        order = list(reversed(self.parameters))
+        if self._grouped:
+            order.sort(key=place)
+        trained = [spec(name, self.parameters[name].shape, group=self._groups[name]) for name in order]
+        return trained + [spec(name, self._buffers[name], buffer=True) for name in sorted(self._buffers, key=place)]
+
+    def frozen(self) -> list[str]:
+        """The stored parameters that do not require a gradient now."""
+        others = (name for name in self._buffers if isinstance(self.tensor(name), torch.nn.Parameter))
+        return [name for name in (*self.parameters, *others) if not self.tensor(name).requires_grad]
+
+    def keep_local(self, names: Collection[str]) -> None:
+        """Leave these frozen parameters out of the model. Raises InvalidArgument."""
+        if names and self.parameters.keys() <= set(names):
+            raise InvalidArgument("store_frozen=False would store no parameter", "unfreeze the trained ones first")
+        for name in names:
+            self.local[name] = self.tensor(name)
+            self.parameters.pop(name, None)
+            self._buffers.pop(name, None)
+        self.changes.accept(names)
+
+    def tensor(self, name: str) -> torch.Tensor:
+        if name in self.parameters:
+            return self.parameters[name]
+        return getattr(*self._places[name]) if name in self._places else self.local[name]
+
+    def values(self, names: Iterable[str] | None = None) -> dict[str, npt.NDArray[np.float32]]:
+        """Tensors as float32 on the host; None: all. Raises InvalidArgument for values that float32 cannot hold."""
+        tensors = {name: self.tensor(name) for name in ((*self.parameters, *self._buffers) if names is None else names)}
+        if tensors.keys() <= self._buffers.keys():  # A step reads these. The whole model might not fit a second time.
+            tensors = to_host(tensors)
+        return {name: _as_float32(name, tensor.detach().cpu()) for name, tensor in tensors.items()}
+
+    @torch.no_grad()
+    def copy_in(self, views: Mapping[str, torch.Tensor], unchanged: Collection[str]) -> None:
+        """Set the tensors to the servers' values, except those that are known to have them."""
+        parameters = [name for name in self.parameters if name not in unchanged]
+        buffers = [name for name in self._buffers if name not in unchanged]
+        self._copied = views
+        try:
+            try:
+                self._copy(parameters, buffers)
+            except KeyboardInterrupt:  # A script that saves its module after Ctrl-C must find the values of one step.
+                self._copy(parameters, buffers)
+                raise
+        except Exception as error:
+            error.add_note("the parameters hold values of two steps now: the same call again copies them all")
+            raise
+        self.changes.accept((*parameters, *buffers))
+
+    def _copy(self, parameters: Sequence[str], buffers: Sequence[str]) -> None:
+        upload, views = Upload(), self._copied
+        if on_cpu := [name for name in parameters if self.parameters[name].is_cpu]:
+            torch._foreach_copy_([self.parameters[name] for name in on_cpu], [views[name] for name in on_cpu])
+        for name in parameters:
+            if not self.parameters[name].is_cpu:
+                upload.add(self.parameters[name], views[name])
+        for name in buffers:
+            if not self._trained_elsewhere(buffer := self.tensor(name)):
+                upload.add(buffer.data, views[name])  # `data`: a backward pass that is still to come may have saved it
+        upload.finish()
+
+    def was_converted(self, name: str) -> bool:
+        """Whether a parameter holds the servers' values, and `Module.to` has only changed their type."""
+        tensor = self.tensor(name)
+        if self._first_types.get(name, tensor.dtype) is tensor.dtype:
+            return False
+        return torch.equal(tensor.detach().cpu(), self._copied[name].to(self._first_types[name]).to(tensor.dtype))
+
+    def changed(self) -> tuple[list[str], list[str]]:
+        """The names of what was changed since `copy_in`: of the parameters that only a step may change, and of the
+        other tensors. Raises FailedPrecondition if a parameter was replaced, a tensor has another shape, or a
+        parameter that is not stored is no longer frozen."""
+        self._check_replaced()
+        if unfrozen := [name for name, one in self.local.items() if id(one) in self._ids and one.requires_grad]:
+            raise not_stored_error(unfrozen, "unfrozen")
+        if changed := self.changes.among(self.local):
+            raise not_stored_error(changed, "changed")
+        parameters = self.changes.among(self.parameters)
+        buffers = self.changed_buffers()
+        trained = [name for name in buffers if self._needs_gradient(name)]
+        return parameters + trained, [name for name in buffers if name not in trained]
+
+    def changed_buffers(self) -> list[str]:
+        return self.changes.among(self._buffers)
+
+    def _needs_gradient(self, name: str) -> bool:
+        """Whether it is a parameter that may have been trained from this rank's gradients alone."""
+        tensor = self.tensor(name)
+        return isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad and not self._trained_elsewhere(tensor)
+
+    def _trained_elsewhere(self, tensor: torch.Tensor) -> bool:
+        return isinstance(tensor, torch.nn.Parameter) and any(id(tensor) in other._ids for other in list(_open))
+
+    def _check_replaced(self) -> None:
+        if self._module is None:
+            return
+        present = set(map(id, self._module.parameters()))
+        for name, parameter in self.parameters.items():
+            if id(parameter) not in present:
+                raise FailedPrecondition(
+                    f"parameter {name!r} was replaced or removed after the optimizer was created",
+                    "change the module first, and then create the optimizer",
+                )
+        for name, shape in self._buffers.items():
+            if getattr(self.tensor(name), "shape", None) != shape:
+                raise FailedPrecondition(
+                    f"buffer {name!r} no longer has the shape {tuple(shape)}", "register it with persistent=False"
+                )
+
+
+def _as_float32(name: str, tensor: torch.Tensor) -> npt.NDArray[np.float32]:
+    if tensor.dtype not in DTYPES and not name.endswith("num_batches_tracked"):  # that count may stop at 2 ** 24
+        if tensor.is_complex() or not torch.equal(tensor.float().to(tensor.dtype).nan_to_num(), tensor.nan_to_num()):
+            raise InvalidArgument(
+                f"buffer {name!r} has {tensor.dtype} values that the servers' float32 cannot represent",
+                "convert it to float32, or register it with persistent=False",
+            )
+    return tensor.float().numpy()
+
+
+def named_groups(source: Any) -> tuple[list[dict[str, Any]], Any]:
+    """PyTorch's parameter groups for a module, named parameters, or groups of named parameters; and the source of the
+    names. Raises InvalidArgument."""
+    if isinstance(source, torch.nn.Module):
+        return [{"params": list(source.parameters())}], source
+    given = source if source and isinstance(source[0], dict) else [{"params": source}]
+    try:
+        named = [checked(group.get("params", ())) for group in given]
+    except InvalidArgument as error:
+        if error.hint != EXPECTED or given is not source:
+            raise
+        raise InvalidArgument(
+            "parameter groups without names", "create an optimizer of torch.optim from them, and pass it and the module"
+        ) from None
+    groups = [{**group, "params": list(one.values())} for group, one in zip(given, named, strict=True)]
+    return groups, [pair for one in named for pair in one.items()]
+
+
+def checked(named_parameters: Iterable[tuple[str, torch.nn.Parameter]]) -> dict[str, torch.nn.Parameter]:
+    """The parameters by name. Raises InvalidArgument, which lists all problems."""
+    try:
+        found = [(name, parameter) for name, parameter in named_parameters]
+    except (TypeError, ValueError):
+        raise InvalidArgument("named_parameters", EXPECTED) from None
+    problems = []
+    for name, parameter in found:
+        if not isinstance(name, str) or not torch.is_tensor(parameter):
+            raise InvalidArgument("named_parameters", EXPECTED)
+        where = f"tensor {name!r}: expected"
+        if is_sharded(parameter):
+            raise InvalidArgument(f"tensor {name!r} is a DTensor", "pass the FSDP2 module instead of its parameters")
+        if not parameter.is_meta:
+            check_plain(name, parameter)
+        if parameter.dtype not in DTYPES:
+            problems.append(
+                f"{where} float32, bfloat16 or float16, received {str(parameter.dtype).removeprefix('torch.')}"
+            )
+        elif parameter.layout is not torch.strided:
+            problems.append(f"{where} a dense tensor, received {str(parameter.layout).removeprefix('torch.')}")
+        elif not parameter.is_leaf:
+            problems.append(f"{where} a parameter (a leaf), received what was computed from one")
+        elif parameter.is_meta:
+            problems.append(f"{where} values, received a tensor on the meta device")
+    times = Counter(name for name, _ in found)
+    problems += [f"tensor {name!r}: expected once, received twice" for name, count in times.items() if count > 1]
+    if problems:
+        raise InvalidArgument(listed(problems))
+    if not found:
+        raise InvalidArgument("named_parameters: none", "expected net.named_parameters(), which can be read once only")
+    return dict(found)

@@ -1,0 +1,421 @@
+"""A rank that runs the script's own optimizer (ADR 52, S21 shared-state).
+
+The servers hold the mean gradients (`all_reduce.py`), and the weights and optimizer state with which the step began
+(`shared_state.py`). The ranks upload those while they compute the step, and commit its mean only afterwards. A restart
+therefore finds a complete state and every mean since, and repeats at most one step.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import math
+import os
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from paramserver.common.listing import listed
+from paramserver.model.spec import GRADIENT_CODEC_NAMES, NonFinite, Reduction
+from paramserver.numerics.types import GradientCodec
+from paramserver.worker.adapters.pytorch.embeddings import tables_in
+from paramserver.worker.adapters.pytorch.gradients.all_reduce import AllReduce
+from paramserver.worker.adapters.pytorch.gradients.collector import Scaling
+from paramserver.worker.adapters.pytorch.own_optimizers import OwnOptimizers, OwnSettings
+from paramserver.worker.adapters.pytorch.process_group import is_distributed, wrappers_around
+from paramserver.worker.adapters.pytorch.single_process import SingleProcess
+from paramserver.worker.adapters.pytorch.state.large_objects import OBJECTS, SharingTracker
+from paramserver.worker.adapters.pytorch.state.snapshot import Snapshot, digest_of
+from paramserver.worker.adapters.pytorch.state.tracking import Tracker
+from paramserver.worker.adapters.pytorch.weights import loading
+from paramserver.worker.api.model_shares import Shares
+from paramserver.worker.api.model_steps import WorkerSteps
+from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
+from paramserver.worker.types.param_groups import checked_norm
+from paramserver.worker.types.spec import Asynchronous
+
+log = logging.getLogger("paramserver")
+
+_OF_THE_MEAN = ("codec", "log_codec", "reduction", "non_finite")
+_SEVERAL = "pass a list of optimizers to one DistributedOptimizer"
+
+
+def unsupported(what: str, reason: str, hint: str) -> InvalidArgument:
+    return InvalidArgument(f"{what} is not supported with an optimizer that runs on the workers ({reason})", hint)
+
+
+def _check_options(source: Any, options: Mapping[str, Any], reason: str) -> None:
+    servers = "use an optimizer that the servers run, or paramserver.torch.DiLoCo"
+    if options["process_group"] is not None or is_distributed(source):
+        raise unsupported("DDP, FSDP2 or a process group", reason, f"make each process a rank, or {servers}")
+    mode, codec = options.get("mode"), options.get("codec")
+    if isinstance(mode, Asynchronous) or getattr(mode, "elastic", False) or options.get("rank") == "any":
+        raise unsupported(
+            "asynchronous training" if isinstance(mode, Asynchronous) else "elastic training", reason, servers
+        )
+    if isinstance(source, torch.nn.Module | list) and (tables := tables_in(source)):
+        hint = "use torch.nn.Embedding, or an optimizer that the servers run"
+        raise unsupported(f"the embedding table {next(iter(tables))!r}", reason, hint)
+    if isinstance(GRADIENT_CODEC_NAMES.get(codec, codec), GradientCodec):  # type: ignore[arg-type]
+        raise unsupported(f"codec={codec!r}", reason, "use 'bf16' or 'fp16'")
+    for option in ("clip_norm", "reject_norm"):
+        if options.get(option) is not None:
+            raise unsupported(option, reason, ".grad holds the mean after backward(), so clip or check it there")
+    if "weights_codec" in options:
+        raise unsupported("weights_codec", reason, "remove it; a step downloads the mean gradient, in log_codec")
+
+
+class WorkerUpdate(SingleProcess):
+    SETTINGS = OwnSettings
+    gradients: AllReduce  # type: ignore[assignment]
+    tracker: _WorkerTracker | None
+
+    def __init__(self, owner: torch.optim.Optimizer, optimizer: Any, source: Any, reason: str, **options: Any) -> None:
+        """`reason`: why the optimizer runs here. `DistributedOptimizer` documents the other arguments."""
+        self.optimizers = OwnOptimizers(optimizer)
+        source = source if isinstance(source, torch.nn.Module) or not hasattr(source, "__iter__") else list(source)
+        _check_options(source, options, reason)
+        self._reason, self._max_norm = reason, checked_norm(options["max_grad_norm"])
+        overlap = options["overlap"]
+        del options["process_group"]
+        mean = {name: options.pop(name) for name in _OF_THE_MEAN if name in options}
+        mean |= {name: options[name] for name in ("block_bytes", "timeout") if name in options}
+        skips = mean.get("non_finite") is NonFinite.SKIP
+        options |= {"max_grad_norm": None, "local_update": False, "overlap": False}
+        exact = {"reduction": Reduction.SUM, "non_finite": NonFinite.ALLOW}
+        super().__init__(owner, self.optimizers, source, **options, **exact)  # type: ignore[arg-type]
+        self.gradients.close()
+        calls = {"computing": self._computing, "committing": self._committing}
+        how: dict[str, Any] = {"overlap": overlap, "zeros": self.settings.unused == "zeros", "skips": skips, **calls}
+        if skips:
+            del mean["non_finite"]  # the ranks skip together, so the gradient may be sent in pieces
+        self.gradients = AllReduce(self.client, self.model, self._weights, mean, **how)
+        self._closing.callback(self.gradients.disconnect)
+        self._names = {id(one): name for name, one in (self._weights.parameters | self._weights.local).items()}
+        self._shares = Shares(self.model, self._timeout)
+        self._progress = WorkerSteps(self.model.step, self._settle)
+        self._values = np.empty(self._steps.layout.elements, np.float32)
+        self._digests: dict[str, bytes] = {}
+        """Of the parameters in the newest version that was uploaded."""
+        self._upload: tuple[list[int], dict[str, bytes], str, dict[str, Any]] | None = None
+        """The captured blocks, the digests of the parameters, that of the whole state, and the changed buffers."""
+        self._stored: dict[str, Any] | None = None
+        """The state from which this process has resumed, until it has begun that step."""
+        self._captured = self._position = 0
+        """The step whose state was captured last, and the number of exchanges before it."""
+        self._marked = -1
+        """The last step whose beginning the script has marked."""
+        self._marks = self._committed = self._warned_behind = False
+        try:
+            self._resume()
+        except BaseException:
+            super().close()
+            raise
+        self._pid, self._handled = os.getpid(), sys.exception()
+        atexit.register(self._at_exit)
+        if not reason.startswith("update_on") and self.model.rank == 0:
+            log.warning(
+                "model %r: the servers do not run %s, so the optimizer runs on the workers", self.model.name, reason
+            )
+
+    # --- resuming
+
+    def _resume(self) -> None:
+        model, progress = self.model, self._progress
+        self.shared.open()
+        step = min(model.step, self.shared.step or 0)
+        if step < model.step - 1:
+            raise FailedPrecondition(
+                f"model {model.name!r} is at step {model.step}, but the model with its optimizer state is missing",
+                "load a checkpoint, or use a new model name",
+            )
+        if step < model.step:
+            model.pull(version=step, out=self.transfer.out, timeout=self._timeout)
+            self.transfer.copy_all()
+            self._steps.seek(step)
+        self._shares.version = self._captured = self._opened_at = step
+        self._steps.on_worker = progress
+        self._advance(step)
+        if not step:
+            Snapshot(self.optimizers.capture(self._names))  # rejects what cannot be stored
+            return
+        stored = self.shared.read(step)
+        self.optimizers.restore(stored, self._names, model.name)
+        self._digests = self._parameter_digests()
+        self.gradients.resume(*stored["exchanges"])
+        self._position, self.gradients.detached = self.gradients.position, stored["marks"]
+        progress.grad_norm, progress.skipped = stored["last step"]
+        self._stored = {key: value for key, value in stored.items() if key != "optimizers"}
+
+    def _advance(self, step: int) -> None:
+        self._progress.step = self._steps.pushed = step
+
+    def _new_tracker(self, objects: dict[str, Any]) -> Tracker:
+        groups, beginning = self.optimizers.storable_groups(), self._check_before_first_step
+        return _WorkerTracker(self, self.shared, self.model, self._weights, groups, objects, self._timeout, beginning)
+
+    def _follow(self, *_: Any) -> None:
+        raise FailedPrecondition(
+            f"track() cannot resume several DistributedOptimizers if one runs on the workers ({self._reason})", _SEVERAL
+        )
+
+    def stored_objects(self, step: int) -> Mapping[str, Any]:
+        """The large objects for the record of that step, which is the stored step or the one before."""
+        assert self._stored is not None
+        if step < self._captured:
+            with contextlib.suppress(Gone):
+                return dict(self.shared.read(step)[OBJECTS])
+        return dict(self._stored[OBJECTS])
+
+    def rewind(self) -> None:
+        """The last run has stored its final state without a record. The step before is repeated without an update."""
+        message = "%r repeats step %d to restore the tracked state; its loss differs because its weights are gone"
+        log.warning(message, self.model.name, self.model.step - 1)
+        self._advance(self.model.step - 1)
+        self._steps.seek(self.model.step)
+        self.gradients.replaying = True
+
+    def _check_weights(self, *, may_restore: bool) -> list[str]:
+        before = self._steps.description.model
+        buffers = super()._check_weights(may_restore=may_restore)
+        if self._steps.description.model != before:  # the loaded weights have replaced the model
+            self.gradients.disconnect()
+            self.gradients.position = 0
+        return buffers
+
+    def broadcast_parameters(self) -> None:
+        if self.started or self.gradients.waiting:
+            raise FailedPrecondition(
+                "broadcast_parameters() is not available after a step, because the workers have the newest weights",
+                "remove the call; the ranks compare their weights in every step",
+            )
+        self.transfer.copy_all()
+
+    # --- a step
+
+    def begin_step(self) -> None:
+        self._marked, self.gradients.detached = self.model.step, False
+        super().begin_step()
+        if self.tracker is None:
+            self._store_once()
+
+    def _computing(self) -> None:
+        """A gradient was computed."""
+        if not self._checked and not self.started:
+            self._check_weights(may_restore=False)
+            self._checked = True
+        if self.tracker is not None:
+            self.tracker.computing()
+        else:
+            self._store_once()
+
+    def _committing(self) -> list[str]:
+        if not self._committed:
+            if wrappers_around(self._weights.parameters.values()):
+                raise unsupported("DistributedDataParallel", self._reason, "remove the wrapper")
+            self._check_resumed()
+            self._committed = True
+        if self.tracker is not None:
+            self.tracker.before_step()
+        else:
+            self.upload()
+            self.wait()
+        parameters, buffers = self._weights.changed()
+        if outside := [name for name in parameters if name not in self._weights.parameters]:
+            raise loading.changed_error(outside, self.model.step)
+        return buffers
+
+    def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        gradients, progress = self.gradients, self._progress
+        self._steps.check()
+        if gradients.detached and not gradients.replaying:
+            message = (
+                "the last run marked the beginning of step %d and this run does not, so its mean is taken in step()"
+            )
+            log.warning(message, progress.step)
+        gradients.detached = False
+        if gradients.replaying:
+            self._committing()
+            self._steps.seek(progress.step + 1)
+        else:
+            overflow = scaling is not None and scaling.overflow
+            gradients.complete(overflow=overflow, timeout=timeout)
+            self._update(scaling, skip=overflow or gradients.skipped)
+            self._stored = None
+        gradients.done()
+        self._weights.changes.begin_step(self._weights.local)
+        self._advance(progress.step + 1)
+        self._warn_if_identical(gradients.identical)
+        self.started = True
+        self._run.stepped()
+        return True
+
+    def _update(self, scaling: Scaling | None, *, skip: bool) -> None:
+        named, norm = self._weights.parameters, math.nan
+        missing = [name for name, one in named.items() if one.grad is None and one.requires_grad]
+        if missing and self.settings.unused == "error":
+            cause = listed(f"tensor {name!r}: expected a gradient, received none" for name in missing)
+            raise InvalidArgument(cause, "was it part of the loss? unused='zeros' counts it as zeros")
+        if not skip and scaling is not None and scaling.scale is not None:
+            inverse = scaling.scale.cpu().double().reciprocal().float().reshape(())
+            for parameter in named.values():
+                if parameter.grad is not None:
+                    parameter.grad.mul_(inverse)
+        if not skip and self._max_norm is not None:
+            norm = float(torch.nn.utils.clip_grad_norm_(list(named.values()), self._max_norm))
+        self.optimizers.step(skip=skip)
+        self._progress.grad_norm, self._progress.skipped = None if self._max_norm is None else norm, skip
+
+    # --- storing the state
+
+    def _store_once(self) -> None:
+        if self._captured < self.model.step:
+            self.capture({})
+        self.upload()
+
+    def _parameter_digests(self) -> dict[str, bytes]:
+        return {name: bytes.fromhex(digest_of(one)) for name, one in self._weights.parameters.items()}
+
+    def after_repeated_step(self, *, weights: bool) -> None:
+        """Undo what the code after a repeated step has changed, because the stored state already includes that."""
+        if self.started and self._stored is not None and self.tracker is not None:
+            stored, self._stored = self._stored, None
+            self.optimizers.restore_groups(stored)
+            self.tracker.set_objects(stored[OBJECTS])
+            if weights:
+                self.transfer.copy_all()
+
+    def capture(self, objects: Mapping[str, Any], *, early: bool = False) -> None:
+        """Copy this rank's share of the state with which the current step begins. `early`: it has not begun yet."""
+        step, gradients, progress = self.model.step, self.gradients, self._progress
+        if step <= self._opened_at:
+            return
+        if step > self._captured:
+            self._position, self._marks = gradients.position, self._marked == step - early
+        digests, own = self._parameter_digests(), self.optimizers.capture(self._names)
+        state = {key: own.pop(key) for key in ("the optimizer", "param_groups")} | {"parameters": digests} | own
+        state |= {OBJECTS: objects, "exchanges": [gradients.identity, self._position], "marks": self._marks}
+        snapshot = self.shared.capture(step, state | {"last step": [progress.grad_norm, progress.skipped]})
+        self._captured = step
+        if snapshot is not None:
+            changed = gradients.changed_buffers if self.model.rank == 0 else ()
+            buffers = {name: gradients.values[name].numpy() for name in changed}
+            self._upload = self._copy_weights(digests), digests, snapshot.digest, buffers
+
+    def _copy_weights(self, digests: Mapping[str, bytes]) -> list[int]:
+        """Copy this rank's blocks that have changed, and return them."""
+        layout, values, blocks = self._steps.layout, torch.from_numpy(self._values), []
+        flat: tuple[int, torch.Tensor] | None = None
+        for block in self._shares.own_blocks():
+            names = {at: layout.spec.tensors[at].name for at in layout.tensors_in(block)}
+            if all(digests[name] == self._digests.get(name) for name in names.values()):
+                continue
+            blocks.append(block)
+            for at, name in names.items():
+                if flat is None or flat[0] != at:
+                    flat = at, self._weights.parameters[name].detach().reshape(-1)
+                place, bounds = layout.tensor_slice(at), layout.block_slice(block)
+                low, high = max(place.start, bounds.start), min(place.stop, bounds.stop)
+                values[low:high].copy_(flat[1][low - place.start : high - place.start])
+        return blocks
+
+    def upload(self) -> None:
+        if self._upload is not None:
+            blocks, digests, digest, buffers = self._upload
+            self._shares.start(self._values, blocks, digest, buffers)
+            self._upload, self._digests = None, digests
+            self.gradients.changed_buffers.clear()
+        # The weights come first, so that ranks that disagree never create a store.
+        self.shared.upload(before_moving=self._wait_for_weights)
+
+    def _wait_for_weights(self) -> None:
+        with self.shared.explaining():
+            self._shares.wait()
+
+    def wait(self) -> None:
+        self._wait_for_weights()
+        self.shared.wait()
+
+    def flush(self) -> None:
+        self.after_repeated_step(weights=True)
+        if self._captured < self.model.step or self.shared.pending:
+            self.capture({} if self.tracker is None else self.tracker.large_objects(), early=True)
+        if self.tracker is not None:
+            self.tracker.wait()
+        self.upload()
+        self.wait()
+
+    def _settle(self, version: int | None) -> None:
+        """The script is about to read the model. Raises FailedPrecondition if it would wait forever."""
+        self.wait()
+        if version == self.model.step > self._shares.version:
+            raise FailedPrecondition(
+                f"the workers store version {version} when that step begins",
+                "first call optimizer.flush() on every rank",
+            )
+        if version is None and self._shares.version < self.model.step and not self._warned_behind:
+            self._warned_behind = True
+            log.warning(
+                "the servers have the weights of step %d, because the workers store those of step %d when it begins; "
+                "to read them now, first call optimizer.flush() on every rank",
+                self._shares.version,
+                self.model.step,
+            )
+
+    def _at_exit(self) -> None:
+        if not hasattr(sys, "last_value"):  # which an uncaught exception sets
+            self._finish()
+
+    def _finish(self) -> None:
+        if not self._steps.closed and self._pid == os.getpid() and not self.gradients.waiting:
+            self.flush()
+            if self.gradients.position > self._position:
+                self.gradients.report_unused()
+
+    def close(self) -> None:
+        atexit.unregister(self._at_exit)
+        try:
+            if sys.exception() is self._handled:  # otherwise the code after the last step may have run only in part
+                self._finish()
+        finally:
+            super().close()
+
+
+class _WorkerTracker(SharingTracker):
+    """Captures the weights and the optimizer's state together with each record."""
+
+    def __init__(self, update: WorkerUpdate, *arguments: Any) -> None:
+        self._update = update
+        super().__init__(*arguments)
+
+    def add(self, follower: Any) -> None:
+        self._update._follow()
+
+    def _read_objects(self, step: int) -> Mapping[str, Any]:
+        return self._update.stored_objects(step)
+
+    def computing(self) -> None:
+        first = not self._computing
+        super().computing()
+        if first and self._record is None:  # in `step()` it would be too late to overlap with the backward pass
+            self._record = self._capture_in_step()
+            self._store()
+
+    def _capture(self, **options: Any) -> bytes:
+        self._update.after_repeated_step(weights=not self._computing)
+        return super()._capture(**options)
+
+    def _capture_shared(self, large: Mapping[str, Any]) -> None:
+        self._update.capture(large)
+
+    def _upload(self) -> None:
+        self._update.upload()
+
+    def _wait_for_shared(self) -> None:
+        if self._stored:
+            self._upload()
+        self._update.wait()

@@ -1,0 +1,101 @@
+"""The `Accelerator` as the training loop sees it: one that spans all ranks, as under DDP.
+
+Trainers such as those of TRL gather their metrics through it. Each call is a `Model.gather` that is named by its step
+and its position in that step, so a restarted rank receives the stored result of a call that it repeats.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import torch
+import transformers
+from accelerate.utils import recursively_apply
+
+from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
+from paramserver.worker.errors import InvalidArgument
+
+
+class AllRanks:
+    """Replaces the ranks and the collective methods of a single-process `Accelerator`, and forwards everything else."""
+
+    def __init__(self, accelerator: Any, args: transformers.TrainingArguments, optimizer: DistributedOptimizer) -> None:
+        self._accelerator, self._optimizer = accelerator, optimizer
+        self._step = self._calls = 0
+        self.num_processes = args.world_size
+        self.process_index, self.local_process_index = args.process_index, args.local_process_index
+        self.is_main_process, self.is_local_main_process = not args.process_index, not args.local_process_index
+        self.is_last_process = args.process_index == args.world_size - 1
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_accelerator"), name)
+
+    def begin_step(self, step: int) -> None:
+        self._step, self._calls = step, 0
+
+    def _values(self, value: Any) -> list[Any]:
+        if self.num_processes == 1:
+            return [value]
+        self._calls += 1
+        found = self._optimizer.model.gather(value, step=self._step, key=f"accelerator {self._calls}")
+        # A rank is missing only in a repeated step, whose result is discarded, if it restarted past this call.
+        by_rank = dict(zip(found.ranks, found, strict=True))
+        return [by_rank.get(rank, value) for rank in range(self.num_processes)]
+
+    def _tensors(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        return [one.to(tensor.device) for one in self._values(tensor.detach())]
+
+    def no_sync(self, model: Any) -> contextlib.AbstractContextManager[None]:
+        return self._optimizer.no_sync()
+
+    def wait_for_everyone(self) -> None:
+        self._values(None)
+
+    def gather(self, tensor: Any) -> Any:
+        if self.num_processes == 1:
+            return tensor
+        return recursively_apply(
+            lambda one: torch.cat(torch.atleast_1d(self._tensors(one))), tensor, error_on_other_type=True
+        )
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        """The samples that fill up the last batch of an epoch are included, as they are in the loss."""
+        if self.num_processes == 1:
+            return input_data
+        if not use_gather_object and _has_only_tensors(input_data):
+            return self.gather(input_data)
+        return [item for items in self._values(input_data) for item in items]
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        if self.num_processes == 1:
+            return self._accelerator.reduce(tensor, reduction, scale)
+        if reduction not in ("sum", "mean", "max"):
+            raise InvalidArgument(f"accelerator.reduce(reduction={reduction!r})", "expected 'sum', 'mean' or 'max'")
+
+        def reduced(one: torch.Tensor) -> torch.Tensor:
+            values = torch.stack(self._tensors(one))
+            if reduction == "max":
+                return values.amax(0)
+            return values.sum(0) / len(values) if reduction == "mean" else values.sum(0)
+
+        return recursively_apply(reduced, tensor, error_on_other_type=True)
+
+    def pad_across_processes(self, tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False) -> Any:
+        def padded(one: torch.Tensor) -> torch.Tensor:
+            if not -one.dim() <= dim < one.dim():
+                return one
+            shape = list(one.shape)
+            shape[dim] = max(self._values(shape[dim])) - shape[dim]
+            padding = one.new_full(shape, pad_index)
+            return torch.cat([padding, one] if pad_first else [one, padding], dim)
+
+        return recursively_apply(padded, tensor, error_on_other_type=True)
+
+
+def _has_only_tensors(data: Any) -> bool:
+    try:
+        recursively_apply(lambda one: one, data, error_on_other_type=True)
+    except TypeError:
+        return False
+    return True

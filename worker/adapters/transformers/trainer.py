@@ -1,0 +1,398 @@
+"""A `Trainer` that trains through the servers and resumes from them.
+
+Accelerate runs as a single process on every rank, so there is no process group and no DDP wrapper. This package does
+what they would do: it shards the batches, and combines losses and metrics with `Model.gather`. The training loop
+remains that of Transformers. A step begins in `get_batch_samples`, which is where a restarted worker resumes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from transformers.trainer_utils import get_last_checkpoint
+
+from paramserver.worker.adapters.pytorch import collectives
+from paramserver.worker.adapters.pytorch.embeddings import check_no_tables
+from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
+from paramserver.worker.adapters.pytorch.run_facts import data_digest, plain_settings
+from paramserver.worker.adapters.pytorch.state.random_state import random_state_kept
+from paramserver.worker.adapters.transformers.all_ranks import AllRanks
+from paramserver.worker.adapters.transformers.arguments import (
+    TrainingArguments,
+    assign_rank,
+    check_arguments,
+    launcher_hidden,
+    settings_of,
+)
+from paramserver.worker.adapters.transformers.batches import SeededDataset, Shard, unchanged
+from paramserver.worker.adapters.transformers.progress import Progress
+from paramserver.worker.api.client import Client
+from paramserver.worker.api.run_identity import DATA, RunIdentity
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+log = logging.getLogger("paramserver")
+
+TESTED_VERSION = "5.19"
+
+_PRIVATE_METHODS = ("_init_training_state", "_prepare_for_training", "_run_epoch", "_finalize_training")
+_PRIVATE_METHODS_OF_A_STEP = ("_clip_grad_norm", "_get_grad_norm", "_track_num_input_tokens")
+
+
+class Trainer(transformers.Trainer):
+    """A fault-tolerant, data-parallel replacement for `transformers.Trainer`.
+
+    The servers average and clip the gradients and run the optimizer. `train()` resumes at the servers' step, with the
+    data position, the random state, the scheduler and the `TrainerState` that this rank had there.
+
+    Attributes:
+        name: the model's name on the servers.
+    """
+
+    accelerator: Any
+    optimizer: Any
+    lr_scheduler: Any
+    current_flos: float
+    _created_lr_scheduler: bool
+    _total_loss_scalar: float
+
+    def __init__(
+        self,
+        model: Any = None,
+        args: transformers.TrainingArguments | None = None,
+        *positional: Any,
+        name: str | None = None,
+        servers: str | Sequence[str] | Client | None = None,
+        optimizer_options: Mapping[str, Any] | None = None,
+        **keywords: Any,
+    ) -> None:
+        """Create the trainer. It connects to the servers in `train()`.
+
+        Args:
+            model: as for `transformers.Trainer`, like all arguments that are not listed here.
+            args: `paramserver.transformers.TrainingArguments`. Those of Transformers are accepted unless they have
+                started a process group.
+            name: the model's name on the servers; the same name resumes. None uses the last part of `output_dir`.
+            servers: as for `paramserver.connect`, or a `paramserver.Client`. None reads the environment.
+            optimizer_options: passed to `paramserver.torch.DistributedOptimizer`, such as `local_update` or `codec`.
+
+        Raises:
+            InvalidArgument: an option is not supported. The error names it.
+            FailedPrecondition: a process group was started, or this version of Transformers is not supported.
+        """
+        for method in (*_PRIVATE_METHODS, *_PRIVATE_METHODS_OF_A_STEP):
+            if not hasattr(transformers.Trainer, method):
+                raise FailedPrecondition(
+                    f"transformers {transformers.__version__} is not supported, because it has no Trainer.{method}",
+                    f"install transformers {TESTED_VERSION}",
+                )
+        if not transformers.__version__.startswith(f"{TESTED_VERSION}."):
+            log.warning("the Trainer is tested with transformers %s, not %s", TESTED_VERSION, transformers.__version__)
+        given = getattr(self, "_given", {})  # by `fault_tolerant`, past the constructor of a subclass
+        name, servers = given.get("name", name), given.get("servers", servers)
+        optimizer_options = given.get("optimizer_options", optimizer_options)
+        of_subclass = set(vars(self))
+        args = TrainingArguments(output_dir="tmp_trainer") if args is None else args
+        check_arguments(args)
+        assign_rank(args)
+        self._options = dict(optimizer_options or {})
+        if reserved := sorted(self._options.keys() & {"max_grad_norm", "mode", "name", "rank", "ranks", "servers"}):
+            raise InvalidArgument(f"optimizer_options contains {reserved[0]!r}, which the Trainer sets", "remove it")
+        self.name = name or re.sub(r"[^A-Za-z0-9_.-]", "_", Path(args.output_dir).absolute().name)
+        self._servers = servers
+        self._distributed: DistributedOptimizer | None = None
+        self._checkpoint: str | None = None
+        self._progress = Progress(self, 0)
+        self._initial_attributes: dict[str, Any] | None = None
+        with launcher_hidden():
+            super().__init__(model, args, *positional, **keywords)
+        if self.is_deepspeed_enabled or self.is_fsdp_enabled or self.accelerator.scaler is not None:
+            raise InvalidArgument(
+                "Accelerate is configured for DeepSpeed, FSDP or fp16, which are not supported",
+                "start the script with `paramserver launch` or torchrun, without ACCELERATE_* variables",
+            )
+        self._local_accelerator = self.accelerator
+        self._inherited = vars(self).keys() - of_subclass
+
+    def train(self, resume_from_checkpoint: str | bool | None = None, trial: Any = None, *more: Any, **kw: Any) -> Any:
+        """Train the model, or resume training if the servers already have a model of this name.
+
+        Args:
+            resume_from_checkpoint: not needed. If it is given, the checkpoint must be of the servers' step.
+            trial: not supported.
+
+        Returns:
+            A `TrainOutput`, as in Transformers.
+
+        Raises:
+            InvalidArgument: the optimizer, the data set or the sampler is not supported.
+            FailedPrecondition: the checkpoint, the arguments or the data do not match the run on the servers.
+            DeadlineExceeded: another rank or the servers did not respond in time.
+        """
+        if trial is not None:
+            raise InvalidArgument(
+                "hyperparameter_search() is not supported", "run one job per trial, with its own name"
+            )
+        if resume_from_checkpoint is True:
+            resume_from_checkpoint = get_last_checkpoint(self.args.output_dir)
+            if resume_from_checkpoint is None:
+                raise InvalidArgument(
+                    f"resume_from_checkpoint: {self.args.output_dir} has no checkpoint",
+                    "omit it; train() resumes from the servers",
+                )
+        self._checkpoint = str(resume_from_checkpoint) if resume_from_checkpoint else None
+        if self._initial_attributes is None:
+            self._initial_attributes = {key: one for key, one in vars(self).items() if key not in self._inherited}
+        with contextlib.ExitStack() as self._closing:
+            return super().train(None, None, *more, **kw)
+
+    @property
+    def _connected(self) -> DistributedOptimizer:
+        if self._distributed is None:
+            raise FailedPrecondition("the Trainer is not connected to the servers", "call train()")
+        return self._distributed
+
+    def _changed_attributes(self) -> dict[str, Any]:
+        """The numbers that a subclass keeps as attributes and has changed during training, such as counters."""
+        pairs = ((key, old, vars(self).get(key)) for key, old in (self._initial_attributes or {}).items())
+        return {key: new for key, old, new in pairs if type(new) in (bool, int, float) and new is not old}
+
+    # --- data
+
+    def get_train_dataloader(self) -> torch.utils.data.DataLoader:
+        """Return this rank's share of the batches. Raises InvalidArgument for an iterable data set."""
+        if isinstance(self.train_dataset, torch.utils.data.IterableDataset):
+            raise InvalidArgument(
+                "train_dataset is an IterableDataset, whose position cannot be restored after a restart",
+                "use a data set with __len__ and __getitem__",
+            )
+        stock = super().get_train_dataloader()
+        return torch.utils.data.DataLoader(
+            SeededDataset(stock.dataset, stock.collate_fn),
+            batch_sampler=Shard(stock.batch_sampler, self.args),
+            collate_fn=unchanged,
+            num_workers=stock.num_workers,
+            pin_memory=stock.pin_memory,
+            prefetch_factor=stock.prefetch_factor,
+            persistent_workers=stock.persistent_workers,
+            multiprocessing_context=stock.multiprocessing_context,
+            # Persistent workers draw a seed only once per process, which must not affect the global generator.
+            generator=torch.Generator() if stock.persistent_workers else None,
+        )
+
+    def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
+        """As in Transformers. Raises InvalidArgument for a data loader that is not sharded by this class."""
+        if not isinstance(getattr(dataloader, "batch_sampler", None), Shard):
+            raise InvalidArgument(
+                "get_train_dataloader() was overridden, so every rank could receive the same batches",
+                "use data_collator=, or override _get_train_sampler()",
+            )
+        self._progress = Progress(self, len(dataloader))
+        return super().set_initial_training_values(args, dataloader)
+
+    # --- starting and resuming
+
+    def _init_training_state(self, max_steps: int, *more: Any, **keywords: Any) -> tuple[int, int]:
+        super()._init_training_state(max_steps, *more, **keywords)
+        optimizer = self._connect()
+        self._check_step(optimizer.model.step, max_steps)
+        optimizer._participant.check_run(lambda run: self._check_run(run, optimizer.model.step == max_steps))
+        self._tr_loss = torch.tensor(0.0, device=self.args.device)
+        self._total_loss_scalar, self._globalstep_last_logged = 0.0, 0
+        if self._created_lr_scheduler:
+            self.lr_scheduler = None
+        self.create_scheduler(num_training_steps=max_steps)
+        optimizer.track(scheduler=self.lr_scheduler, trainer=self._progress)
+        if self.state.global_step != optimizer.model.step:
+            raise FailedPrecondition(
+                f"model {self.name!r} is at step {optimizer.model.step}, but the servers have no Trainer state for it",
+                "pass another name= to start a new run",
+            )
+        if self.state.global_step:
+            log.warning(
+                "model %r resumes from the servers at step %d of %d", self.name, optimizer.model.step, max_steps
+            )
+        return self._progress.epoch, self._progress.batches
+
+    def _connect(self) -> DistributedOptimizer:
+        check_no_tables(self.model, "the Trainer")  # its checkpoints would lack the rows
+        self.create_optimizer()  # an override may set the attribute without returning it
+        stock = self.optimizer
+        self.optimizer = self._distributed = optimizer = DistributedOptimizer(
+            stock,
+            self.model,
+            name=self.name,
+            servers=self._servers,
+            rank=self.args.process_index,
+            ranks=self.args.world_size,
+            # An infinite limit clips nothing, but the servers still report the norm for the log.
+            max_grad_norm=self.args.max_grad_norm if self.args.max_grad_norm > 0 else math.inf,
+            **self._options,
+        )
+
+        def disconnect() -> None:
+            self.optimizer, self._distributed = stock, None
+            optimizer.close()
+
+        self._closing.callback(disconnect)
+        if collectives.is_active():
+            self.callback_handler.callbacks.insert(0, sections := _Sections(optimizer))
+            self._closing.callback(self.remove_callback, sections)
+        return optimizer
+
+    def _check_run(self, run: RunIdentity, finished: bool) -> None:
+        settings = plain_settings(settings_of(self.args))
+        for adapter, config in getattr(self.model, "peft_config", {}).items():
+            numbers = {key: value for key, value in vars(config).items() if isinstance(value, int | float)}
+            settings |= {f"{key} of the adapter {adapter!r}": value for key, value in numbers.items()}
+        run.note({"warmup_steps": settings.pop("warmup_steps", None)})  # it may grow when a run is extended
+        run.require_hyperparameters()
+        run.expect({DATA: data_digest(self.train_dataset), **settings})
+        if finished:
+            run.check_finished()
+
+    def _check_step(self, step: int, max_steps: int) -> None:
+        if step > max_steps:
+            raise FailedPrecondition(
+                f"model {self.name!r} is at step {step} on the servers, but this run ends at step {max_steps}",
+                "train for more steps, or pass another name= to start a new run",
+            )
+        if self._checkpoint is None:
+            return
+        saved = transformers.TrainerState.load_from_json(os.path.join(self._checkpoint, "trainer_state.json"))
+        if saved.global_step != step:
+            raise FailedPrecondition(
+                f"resume_from_checkpoint: {self._checkpoint} is {'older' if saved.global_step < step else 'newer'} "
+                f"(step {saved.global_step}) than model {self.name!r} on the servers (step {step})",
+                "omit it to resume from the servers, or load it with from_pretrained() and pass another name=",
+            )
+
+    def _prepare_for_training(self, *positional: Any, **keywords: Any) -> Any:
+        created, self._created_lr_scheduler = self._created_lr_scheduler, False  # keeps the tracked scheduler
+        try:
+            return super()._prepare_for_training(*positional, **keywords)
+        finally:
+            self._created_lr_scheduler = created
+
+    def _run_epoch(self, *, epoch: int, train_dataloader: Any, **keywords: Any) -> Any:
+        train_dataloader.batch_sampler.set_epoch(epoch)
+        if epoch != self._progress.epoch:
+            self._progress.epoch, self._progress.batches = epoch, 0
+        # Transformers skips the batches that are done only if a checkpoint is named. It reads only the random state.
+        keywords["resume_from_checkpoint"] = self.name
+        self._all_ranks = AllRanks(self._local_accelerator, self.args, self._connected)
+        with self._using(self._all_ranks):
+            return super()._run_epoch(epoch=epoch, train_dataloader=train_dataloader, **keywords)
+
+    @contextlib.contextmanager
+    def _using(self, accelerator: Any) -> Iterator[None]:
+        before, self.accelerator = self.accelerator, accelerator
+        try:
+            yield
+        finally:
+            self.accelerator = before
+
+    def _load_rng_state(self, checkpoint: str | None) -> None:
+        """`begin_step` restores the random state."""
+
+    # --- a step
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
+        """Begin a step and return its batches, with the number of labels of all ranks. Raises DeadlineExceeded."""
+        self._connected.begin_step()
+        self._all_ranks.begin_step(self.state.global_step)
+        batches, labels = super().get_batch_samples(epoch_iterator, num_batches, device)
+        self._progress.batches += len(batches)
+        state = self.state
+        if self.args.include_num_input_tokens_seen != "no":
+            before = state.num_input_tokens_seen
+            for batch in batches:
+                with self._using(self._local_accelerator):
+                    super()._track_num_input_tokens(batch)
+            counts = self._gather(state.num_input_tokens_seen - before, state.global_step, "inputs")
+            state.num_input_tokens_seen = before + sum(counts)
+        if labels is not None and self.args.average_tokens_across_devices and self.args.n_gpu > 1:
+            # With DataParallel, Transformers multiplies the loss by the number of GPUs, but not by that of the ranks.
+            labels = labels / self.args.world_size
+        return batches, labels
+
+    def _track_num_input_tokens(self, inputs: Any) -> None:
+        """`get_batch_samples` has counted them."""
+
+    def _clip_grad_norm(self, model: Any) -> None:
+        """The servers clip the mean gradient."""
+
+    def _get_grad_norm(self, model: Any, grad_norm: Any = None) -> None:
+        """The norm is known only after the step."""
+
+    # --- logging, evaluation and checkpoints
+
+    def _gather(self, value: Any, step: int, key: str) -> list[Any]:
+        return [value] if self.args.world_size == 1 else self._connected.model.gather(value, step=step, key=key)
+
+    def _combine_totals(self) -> None:
+        """Average the running loss over the ranks, and add up their floating-point operations."""
+        totals = self._gather((self._tr_loss.item(), self.current_flos), self.state.global_step - 1, "totals")
+        self._tr_loss.fill_(sum(loss for loss, _ in totals) / len(totals))
+        self.state.total_flos += sum(operations for _, operations in totals)
+        self.current_flos = 0
+
+    def _maybe_log_save_evaluate(self, tr_loss: Any, grad_norm: Any, *more: Any, **keywords: Any) -> None:
+        if self.control.should_log and self.state.global_step > self._globalstep_last_logged:
+            self._combine_totals()
+        super()._maybe_log_save_evaluate(tr_loss, self._connected.grad_norm, *more, **keywords)
+
+    def _evaluate(self, *positional: Any, **keywords: Any) -> Any:
+        with random_state_kept() if self.args.dataloader_persistent_workers else contextlib.nullcontext():
+            with self._using(self._local_accelerator):
+                return super()._evaluate(*positional, **keywords)
+
+    def evaluation_loop(self, *positional: Any, **keywords: Any) -> Any:
+        """As in Transformers, but every rank evaluates all batches, also when a callback evaluates during training."""
+        with self._using(self._local_accelerator):
+            return super().evaluation_loop(*positional, **keywords)
+
+    def _save_checkpoint(self, *positional: Any, **keywords: Any) -> None:
+        self._combine_totals()
+        super()._save_checkpoint(*positional, **keywords)
+        # This also makes the other ranks wait until the checkpoint is complete, because they may load it at the end.
+        state = self.state
+        state.best_model_checkpoint = self._gather(state.best_model_checkpoint, state.global_step - 1, "saved")[0]
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        """The servers store both. A file without the moments would only appear to be complete."""
+
+    def _save_rng_state(self, output_dir: str) -> None:
+        """The servers store the random state."""
+
+    def _finalize_training(self, *positional: Any, **keywords: Any) -> Any:
+        self._connected._participant.check_run(RunIdentity.check_finished)  # a run may have stopped early
+        self._connected.flush()  # before the best model replaces the last one
+        if steps := self.state.global_step:
+            self._combine_totals()
+            # Transformers divides by the steps of this process, but the total includes those before a restart.
+            share = (steps - self._initial_global_step) / steps
+            self._total_loss_scalar = (self._total_loss_scalar + self._tr_loss.item()) * share
+            self._tr_loss.zero_()
+        return super()._finalize_training(*positional, **keywords)
+
+
+class _Sections(transformers.TrainerCallback):
+    """Tells the "paramserver" backend of `torch.distributed` where the code that a restart repeats begins."""
+
+    def __init__(self, optimizer: DistributedOptimizer) -> None:
+        self._model = optimizer.model
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        collectives.report(self._model, "epoch", int(state.epoch or 0))
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        collectives.report(self._model, "end", state.max_steps)

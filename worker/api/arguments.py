@@ -1,0 +1,108 @@
+"""Checks the arguments of `connect` and of the methods of clients and models, before anything is sent.
+
+Invariant: a wrong one raises InvalidArgument, which names the argument, what was received and what was expected. Must
+not know: clients, servers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, TypeAlias
+
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.numerics.optimizers import sgd
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import RANKS_MAX
+from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.push.initial_values import Initial
+from paramserver.worker.types.spec import Shapes, Spec, check_mode, check_name
+
+SERVERS_MAX = 1024
+VERSION_MAX = 2**62 - 1
+ANY_RANK: Literal["any"] = "any"
+Rank: TypeAlias = int | Literal["any"]
+
+
+def parse_servers(servers: str | Sequence[str]) -> tuple[str, ...]:
+    """The addresses in "host:port,host:port". Raises InvalidArgument, which names the first that is not valid."""
+    parts = servers.split(",") if isinstance(servers, str) else list(servers)
+    addresses = tuple(dict.fromkeys(part.strip() for part in parts if part.strip()))
+    if not 1 <= len(addresses) <= SERVERS_MAX:
+        raise InvalidArgument(f"servers: {len(addresses)} addresses", f"expected 1 to {SERVERS_MAX}, as host:port")
+    for address in addresses:
+        host, _, port = address.rpartition(":")
+        bare_v6 = ":" in host and not (host.startswith("[") and host.endswith("]"))
+        wrong_port = not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535)
+        if not host or wrong_port or bare_v6 or not address.isprintable() or set(" /=") & set(address):
+            raise InvalidArgument(f"server {address!r}", "expected host:port, such as 127.0.0.1:7101")
+    return addresses
+
+
+def given_fields(**fields: Any) -> dict[str, Any]:
+    """Those that are not None."""
+    return {field: value for field, value in fields.items() if value is not None}
+
+
+def spec_asked_for(
+    name: str, tensors: Shapes | Spec | None, given: dict[str, Any], initial: Initial | None
+) -> Spec | None:
+    """The spec that the arguments of `Client.model` describe; None: the model must exist. Raises InvalidArgument, which
+    names problems of the name together with the others."""
+    try:
+        spec = _spec_of(name, tensors, given, initial)
+    except InvalidArgument as error:
+        try:
+            check_name("name", name)
+        except InvalidArgument as misnamed:
+            raise InvalidArgument(f"{misnamed.cause}; {error.cause}", error.hint) from None
+        raise
+    check_name("name", name)
+    return spec
+
+
+def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], initial: Initial | None) -> Spec | None:
+    check_mode(given.get("mode"))
+    fields = ", ".join(given)
+    if isinstance(tensors, Spec):
+        if given:
+            raise InvalidArgument(f"model {name!r}: {fields} passed together with a Spec", "they are part of the Spec")
+        return tensors
+    tables = given.get("tables")
+    if tables and not tensors:
+        # The model's optimizer then updates nothing, but its rate is what `set_learning_rate` changes.
+        first = next(iter(tables.values())) if isinstance(tables, Mapping) else None
+        rate = first.optimizer.learning_rate if isinstance(first, TableSpec) else 0.0
+        return Spec({}, **{"optimizer": sgd(rate), **given})
+    if tensors is None:
+        if given or initial is not None:
+            raise InvalidArgument(f"model {name!r}: {fields or 'initial values'} without tensors", "pass `tensors`")
+        return None
+    if "optimizer" not in given:
+        raise InvalidArgument(f"model {name!r}: no optimizer", "pass one, such as paramserver.sgd(0.1)")
+    return Spec(tensors, **given)
+
+
+def check_rank(rank: object, model: ModelSpec | None) -> None:
+    """Check a rank of that model, or of one that is not known yet. Raises InvalidArgument."""
+    ranks = RANKS_MAX if model is None else model.ranks
+    if model is not None and model.mode is Mode.ROUNDS:
+        raise InvalidArgument(
+            f"rank {rank} of a model that is trained in rounds", "join() claims a rank, so omit rank="
+        )
+    if rank == ANY_RANK:
+        if model is not None and model.mode in (Mode.FIXED, Mode.SSP):
+            raise InvalidArgument(
+                f"rank {ANY_RANK!r} of a model with fixed ranks",
+                f"expected 0 to {ranks - 1}, or mode=paramserver.bsp(elastic=True) or paramserver.asp()",
+            )
+    elif isinstance(rank, bool) or not isinstance(rank, int) or not 0 <= rank < ranks:
+        more = "" if model is None else f", because the model has ranks={ranks}"
+        raise InvalidArgument(f"rank {rank!r}", f"expected 0 to {ranks - 1}{more}")
+
+
+def check_version(field: str, value: object) -> None:
+    """Check a version or a step. Raises InvalidArgument."""
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise InvalidArgument(f"{field} {value!r}", f"expected a whole number from 0 to {VERSION_MAX}, as a Python int")
+    if not 0 <= value <= VERSION_MAX:
+        raise InvalidArgument(f"{field} {value}", "expected 0 to 2^62 - 1")

@@ -1,0 +1,575 @@
+"""The front door: `connect()` and the `Client` it gives.
+
+    with paramserver.connect("127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103") as client:
+        model = client.model("demo", {"w": (10,)}, optimizer=paramserver.sgd(0.1), rank=0, initial={"w": zeros})
+
+Owns the session, and what all models of a client share: channels, routes, group 0, and the thread that their calls run
+on (`calls.py`). What a method `x()` waits for is begun by `_start_x()`, which returns a future: `aio.py` awaits the
+same ones. Invariant: `close()` closes the models before the connection. Must not know: steps, blocks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import socket
+import threading
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Literal, TypeAlias, TypeVar
+
+from paramserver.common.listing import listed
+from paramserver.common.names import composed
+from paramserver.model.layout import Layout
+from paramserver.model.plan import Plan
+from paramserver.model.spec import NonFinite, Reduction
+from paramserver.net.tls import Tls
+from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Codec, GradientCodec
+from paramserver.worker.api.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
+from paramserver.worker.api.locks import ClientLocks
+from paramserver.worker.api.model import Model, components
+from paramserver.worker.api.model_admin import ModelAdmin
+from paramserver.worker.api.model_creation import ModelCreator
+from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.checkpoint.table_import import with_files_opened
+from paramserver.worker.cluster import session as sessions
+from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.cluster.discovery import Cluster, Discovery, Watchers
+from paramserver.worker.cluster.file_limit import check_descriptors
+from paramserver.worker.cluster.network import ClusterNetwork
+from paramserver.worker.cluster.routing import Route, Routes
+from paramserver.worker.concurrency import interpreter_exit
+from paramserver.worker.concurrency.calls import SPAWN_HINT, Calls, forked_after_connecting
+from paramserver.worker.concurrency.event_loop import outcome
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.concurrency.within import within
+from paramserver.worker.environment import certificates_to_show, from_environment, transport_from_environment
+from paramserver.worker.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    ParameterServerError,
+    Unavailable,
+)
+from paramserver.worker.pull.replicas import PullPolicy, Replicas, checked_policy
+from paramserver.worker.push.gradients import GradientPreparer, Norms
+from paramserver.worker.push.initial_values import Initial, Initializer
+from paramserver.worker.push.local_update import check_local_update
+from paramserver.worker.tables.loading import InitialRows, check_initial_rows
+from paramserver.worker.transport.channels import GrpcNetwork
+from paramserver.worker.transport.network import Network
+from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, TIMEOUT_S, Budget, check_timeout
+from paramserver.worker.transport.this_host import on_this_host
+from paramserver.worker.types.param_groups import ParamGroups, checked_norm, plan_of
+from paramserver.worker.types.spec import Mode, Shapes, Spec, check_name, check_trained, codec_of, gradient_codec_of
+
+T = TypeVar("T")
+
+SessionPlace: TypeAlias = "str | os.PathLike[str] | Callable[[str], Path] | None"
+
+
+def connect(
+    servers: str | Sequence[str] | None = None,
+    *,
+    name: str | None = None,
+    timeout: float = TIMEOUT_S,
+    session_file: SessionPlace = None,
+    pull_policy: str = PullPolicy.LEAST_OUTSTANDING,
+    zone: str = "",
+    transport: str | None = None,
+    tls: Tls | None = None,
+    network: Callable[[], Network] = GrpcNetwork,
+) -> Client:
+    """Connect to a cluster.
+
+    Args:
+        servers: `"host:port,host:port,..."` or a list. One reachable server is enough, because the client discovers the
+            others. If None, the client reads `PARAMSERVER_SERVERS`, and `PARAMSERVER_SESSION` for `session_file`.
+            `paramserver launch` sets both.
+        name: The client's name in status output and errors. The default is the host name and process ID.
+        timeout: Seconds, for this call and as the default of later calls. The default is 30, and the maximum one day.
+        session_file: A file that stores the session, so that a restarted program regains its rank immediately. Pass a
+            path, or a function that maps the hexadecimal cluster ID to a path. If the cluster was recreated, a path
+            raises an error and a function starts a new session. If None, the session ends with the process.
+        pull_policy: Which replica serves a pull: `"least_outstanding"` (the one with the fewest bytes left to send to
+            this client), `"round_robin"`, `"nearest"` (servers in `zone` first) or `"leader"`. If a replica is behind,
+            slow or down, the client tries another.
+        zone: The `--zone` label of the servers near this client.
+        transport: With `"auto"`, gradients and weights use the faster data connections if the servers offer them and
+            they are reachable. With `"grpc"`, they always use gRPC. The default is `PARAMSERVER_TRANSPORT`, or
+            `"auto"`.
+        tls: Certificates for mutual TLS. The default is `PARAMSERVER_TLS_CA`, `PARAMSERVER_TLS_CERT` and
+            `PARAMSERVER_TLS_KEY`, or plain text if they are not set.
+        network: Replaces the network in tests.
+
+    Returns:
+        The client, which is also a context manager.
+
+    Raises:
+        InvalidArgument: An argument is invalid, or the servers belong to different clusters.
+        Unavailable: No server responded in time.
+        SessionFileError: The session file cannot be used.
+        Forked: This process was forked while its parent had an open client.
+    """
+    servers, session_file = from_environment(servers, session_file)
+    client = client_of(servers, name, timeout, pull_policy, zone, transport, tls, network)
+    try:
+        client._calls.result(client._start_open(session_file))
+    except BaseException:
+        client.close()
+        raise
+    return client
+
+
+def client_of(
+    servers: str | Sequence[str],
+    name: str | None,
+    timeout: float,
+    pull_policy: str,
+    zone: str,
+    transport: str | None,
+    tls: Tls | None,
+    network: Callable[[], Network],
+) -> Client:
+    """A client that has not connected yet. Raises InvalidArgument."""
+    if network is GrpcNetwork:
+        network = partial(GrpcNetwork, transport_from_environment(transport), certificates_to_show(tls))
+    addresses = parse_servers(servers)
+    check_timeout(timeout, "connect")
+    policy = checked_policy(pull_policy, zone)
+    if name is not None:
+        check_name("name", name)
+    check_descriptors()
+    return Client(addresses, name=name or _default_name(), timeout=timeout, policy=policy, zone=zone, network=network)
+
+
+class Client(ClientLocks, ModelAdmin):
+    """A connection to a cluster, as returned by `connect`. Use it as a context manager.
+
+    Several threads may share a client, but only one thread at a time may use each model. Calls raise `Closed` after
+    `close()`, and `Forked` in a forked child process.
+
+    Examples:
+        ```python
+        with paramserver.connect("127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103") as client:
+            initial = {"w": np.zeros((64, 10), np.float32)}
+            model = client.model("demo", initial, optimizer=paramserver.sgd(0.1), rank=0, initial=initial)
+            client.save("demo", "demo.npz")
+        ```
+    """
+
+    def __init__(
+        self,
+        servers: Sequence[str],
+        *,
+        name: str,
+        timeout: float,
+        policy: PullPolicy,
+        zone: str,
+        network: Callable[[], Network],
+    ) -> None:
+        self.name = name
+        self._servers = servers
+        self._calls = Calls(timeout)
+        self._lock = threading.Lock()
+        self._models: list[Model] = []
+        self._loads = set()
+        self._opening: dict[int, asyncio.Lock] = {}
+        self._file: sessions.SessionFile | None = None
+        self._make_network = network
+        self._policy = policy
+        self._zone = zone
+        self._network: Network
+        self._cluster: Cluster
+        self._problems: dict[str, str] = {}
+        self._routes = Routes()
+        self._watchers: Watchers
+        self._catalogue: Catalogue
+        self._creator: ModelCreator
+        self._replicas: Replicas
+        self._forget = interpreter_exit.close_at_end(self)
+
+    # --- opening
+
+    def _start_open(self, session_file: SessionPlace) -> Future[None]:
+        return self._calls.start(self._open(session_file), self.timeout + CLOSE_TIMEOUT_S, "connect")
+
+    async def _open(self, session_file: SessionPlace) -> None:
+        budget = Budget(self.timeout, "connect")
+        if session_file is not None and not callable(session_file):
+            await apart(partial(sessions.checked_place, session_file))
+        try:
+            await within(budget, self._discover(), lambda: "")
+        except DeadlineExceeded:
+            reasons = listed(f"{server}: {problem}" for server, problem in sorted(self._problems.items()))
+            hint = "check that the servers are running at these addresses"
+            if forked_after_connecting():
+                hint += f"; this process was forked after a connect(), which can break gRPC, so {SPAWN_HINT}"
+            raise Unavailable(
+                f"no server responded within {self.timeout:g} s ({reasons or listed(self._servers, ', ')})", hint
+            ) from None
+        cluster = self.cluster
+        if session_file is None:
+            session = sessions.new(cluster, self._cluster.folders)
+        else:
+            place, folders = session_file, self._cluster.folders
+            self._file = await apart(
+                lambda: sessions.SessionFile.open(
+                    place(cluster) if callable(place) else place, cluster, folders, renew=callable(place)
+                )
+            )
+            session = self._file.session
+        await self._start(session)
+
+    async def _discover(self) -> None:
+        self._network = self._make_network()
+        discovery = Discovery(self._network, self._servers, patience_s=self.timeout / 2)
+        self._problems = discovery.problems
+        self._cluster = await discovery.run(self._routes)
+        self._network = ClusterNetwork(self._network, self._cluster)
+
+    async def _start(self, session: sessions.Session) -> None:
+        self._watchers = Watchers(self._network, self._cluster, self._routes, self.name)
+        self._watchers.start()
+        self._replicas = Replicas(
+            self._policy,
+            now_s=asyncio.get_running_loop().time,
+            zone=self._zone,
+            zones=lambda: self._cluster.zones,
+            first=int.from_bytes(session.client[:4]),
+        )
+        # A name may take long to resolve, and the result only makes pulls faster, so nothing waits for it.
+        threading.Thread(target=self._find_local_servers, name="paramserver-hosts", daemon=True).start()
+        self._catalogue = Catalogue(self._network, self._cluster, self._routes, session, self.name)
+        self._creator = ModelCreator(self._catalogue, self._servers)
+
+    def _find_local_servers(self) -> None:
+        self._replicas.on_this_host = on_this_host(self.nodes.values())
+
+    # --- what it knows of the cluster
+
+    @property
+    def timeout(self) -> float:
+        """The default timeout of every call, in seconds. You can assign to it."""
+        return self._calls.timeout_s
+
+    @timeout.setter
+    def timeout(self, seconds: float) -> None:
+        check_timeout(seconds, "timeout")
+        self._calls.timeout_s = seconds
+
+    @property
+    def cluster(self) -> str:
+        """The cluster ID, in hexadecimal."""
+        return self._cluster.identity.hex()
+
+    @property
+    def nodes(self) -> dict[int, str]:
+        """The address of each node, by node ID."""
+        return {node.node: node.address for node in self._cluster.nodes.values()}
+
+    @property
+    def zones(self) -> dict[int, str]:
+        """The zone of each node that has reported one, by node ID."""
+        known = self._cluster.zones
+        return {node.node: known[node.address] for node in self._cluster.nodes.values() if node.address in known}
+
+    @property
+    def session_file(self) -> str:
+        """The path of the session file, or an empty string if there is none."""
+        return str(self._file.path) if self._file is not None else ""
+
+    def leaders(self) -> dict[int, Route]:
+        """Return the last known leader of each Raft group, without contacting a server.
+
+        Raises:
+            Forked: The process was forked.
+        """
+        self._calls.check_process()
+        return self._routes.known()
+
+    def unreachable(self) -> dict[int, str]:
+        """Return the nodes to which the client has no connection, each with the reason.
+
+        Raises:
+            Closed: The client is closed.
+        """
+        return self._calls.result(self._start_unreachable())
+
+    def _start_unreachable(self) -> Future[dict[int, str]]:
+        self._calls.check()
+        return self._calls.start(_value(self._watchers.unreachable), None, "unreachable")
+
+    # --- models
+
+    def model(
+        self,
+        name: str,
+        tensors: Shapes | Spec | None = None,
+        *,
+        optimizer: OptimizerSpec | None = None,
+        ranks: int | None = None,
+        rank: int | Literal["any"] | None = None,
+        mode: Mode | None = None,
+        initial: Initial | None = None,
+        reduction: Reduction | None = None,
+        non_finite: NonFinite | None = None,
+        block_bytes: int | None = None,
+        log_codec: str | Codec | None = None,
+        codec: str | Codec | GradientCodec = "fp32",
+        weights_codec: str | Codec = "fp32",
+        clip_norm: float | None = None,
+        reject_norm: float | None = None,
+        frozen: Collection[str] = (),
+        timeout: float | None = None,
+        param_groups: ParamGroups | None = None,
+        buffers: Collection[str] | None = None,
+        max_grad_norm: float | None = None,
+        tables: Mapping[str, TableSpec] | None = None,
+        initial_rows: InitialRows | None = None,
+        local_update: bool = False,
+    ) -> Model:
+        """Open a model and claim a rank. The model is created if it does not exist.
+
+        [`Spec`][paramserver.Spec] documents the arguments that are not listed here, which describe the model.
+
+        Args:
+            name: 1 to 200 printable characters. It is not a path.
+            tensors: A `Spec`, or a mapping from names to shapes or to arrays of those shapes. If None, the model must
+                exist or have only `tables`.
+            rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims a free rank.
+                If None, the handle can only pull.
+            initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
+                within `timeout`. Only the first client's values are used. If None, the call waits until another client
+                has sent them. If that client fails, the name becomes free for another spec.
+            codec: The encoding of this handle's gradients: `"fp32"`, `"bf16"`, `"fp16"`, or the lossy `"int8"` and
+                `"topk"`, which use error feedback. The servers sum in float32.
+            weights_codec: The encoding of the weights that this handle receives. The servers keep float32.
+            clip_norm: Scale this rank's gradient down to this Euclidean norm before sending it.
+            reject_norm: Raise `NormTooLarge` if the norm of this rank's gradient is greater.
+            frozen: Names of tensors for which this handle pushes no gradients. Their weights never change if all ranks
+                freeze them from the first step.
+            timeout: Seconds. The default is the client's timeout.
+            max_grad_norm: The servers clip the mean gradient of all ranks to this global norm, and `Model.grad_norm`
+                reports the norm. All ranks must pass the same value. It needs parameter groups, so a new model gets one
+                group.
+            initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
+                `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors
+                file. They are used together with `initial`. All other keys start from the table's random values.
+            local_update: Receive each block's sum as soon as it is complete, and repeat the servers' update on this
+                worker instead of downloading the weights. The results are bit-identical, and the worker keeps a copy of
+                the optimizer state. It needs synchronous training.
+
+        Returns:
+            A handle, once the model has its initial weights and the rank is claimed.
+
+        Raises:
+            SpecMismatch: The model exists with a different spec. A table's `max_rows` may differ: the higher one holds.
+            FailedPrecondition: Another client created the model without `initial_rows`.
+            NotFound: `tensors` is None and the model does not exist.
+            RankTaken: Another session holds the rank.
+            ResourceExhausted: No rank is free.
+            InvalidArgument: An argument is invalid.
+            DeadlineExceeded: The call timed out.
+        """
+        given = given_fields(
+            optimizer=optimizer,
+            ranks=ranks,
+            mode=mode,
+            reduction=reduction,
+            non_finite=non_finite,
+            block_bytes=block_bytes,
+            log_codec=log_codec,
+            param_groups=param_groups,
+            buffers=buffers,
+            tables=tables,
+        )
+        return self._calls.result(
+            self._start_model(
+                name,
+                tensors,
+                given,
+                rank,
+                initial,
+                codec,
+                weights_codec,
+                Norms(clip_norm, reject_norm),
+                frozen,
+                timeout,
+                max_grad_norm,
+                initial_rows,
+                local_update,
+            )
+        )
+
+    def _start_model(
+        self,
+        name: str,
+        tensors: Shapes | Spec | None,
+        given: dict[str, Any],
+        rank: Rank | None,
+        initial: Initial | None,
+        codec: str | Codec | GradientCodec,
+        weights_codec: str | Codec,
+        norms: Norms,
+        frozen: Collection[str],
+        timeout: float | None,
+        max_grad_norm: float | None = None,
+        initial_rows: InitialRows | None = None,
+        local_update: bool = False,
+    ) -> Future[Model]:
+        self._calls.check()
+        plan = Plan(max_grad_norm=checked_norm(max_grad_norm))
+        if max_grad_norm is not None and (tensors is not None or "tables" in given) and not isinstance(tensors, Spec):
+            given = {"param_groups": (), **given}
+        spec = spec_asked_for(name, tensors, given, initial)
+        if spec is not None and spec.named(name).mode.asynchronous:
+            plan_of(spec.named(name), plan, None)  # before a model is created
+        if spec is not None:
+            check_local_update(spec.named(name), local_update)
+        if spec is not None and not spec.tensors and initial is None:
+            initial = {}
+        initial_rows = with_files_opened(initial_rows, () if spec is None else spec.tables)
+        check_initial_rows(initial_rows, () if spec is None else spec.tables, with_initial=initial is not None)
+        push, back = gradient_codec_of("codec", codec), codec_of("weights_codec", weights_codec)
+        if rank is not None:
+            check_rank(rank, spec.named(name) if spec is not None else None)
+        handle = Handle(name, self._calls, self, plan)
+        model = Model(handle, self._forget_model)
+        initializer = Initializer(
+            network=self._network,
+            cluster=self._cluster,
+            routes=self._routes,
+            catalogue=self._catalogue,
+            rows=initial_rows,
+        )
+
+        def judged(layout: Layout) -> None:
+            plan_of(layout.spec, plan, None)
+            if frozen:
+                GradientPreparer(layout, push, norms, frozen)
+
+        async def work() -> Model:
+            if spec is not None:
+                described = await self._creator.opened(spec, name, initial, initializer, judged)
+            else:
+                described = await self._catalogue.describe(name)
+                check_trained(described.spec)
+                check_local_update(described.spec, local_update)
+                if rank is not None:
+                    check_rank(rank, described.spec)
+                described = await initializer.run(described, None)
+            if rank != "any" or self._file is None:
+                return await opened(described)
+            async with self._opening.setdefault(described.model, asyncio.Lock()):  # One handle regains the stored rank.
+                return await opened(described)
+
+        async def opened(described: Description) -> Model:
+            try:
+                await handle.open(
+                    described,
+                    rank,
+                    before=self._rank_before(name),
+                    norms=norms,
+                    frozen=frozen,
+                    network=self._network,
+                    cluster=self._cluster,
+                    routes=self._routes,
+                    watchers=self._watchers,
+                    catalogue=self._catalogue,
+                    codec=push,
+                    weights_codec=back,
+                    replicas=self._replicas,
+                    local_update=local_update,
+                )
+                if self._file is not None and model.rank is not None:
+                    await asyncio.to_thread(self._file.note, name, model.rank)
+            except asyncio.CancelledError:
+                # The caller never gets this handle. The rank stays with this session, which may claim it again at once.
+                await handle.engine.close(release=False)
+                raise
+            with self._lock:
+                self._models.append(model)
+            return model
+
+        def why() -> str:
+            unreachable = listed(self._watchers.unreachable(), ", ")
+            known = (initializer.state, self._catalogue.problem, unreachable and f"nodes {unreachable} unreachable")
+            return "; ".join(part for part in known if part)
+
+        return self._calls.start(work(), timeout, f"model {name!r}", why)
+
+    def _rank_before(self, name: str) -> int | None:
+        """The rank that this session had in an earlier process, as far as its file tells."""
+        same = composed(name)
+        with self._lock:
+            is_open = any(composed(one.name) == same for one in self._models)
+        return None if self._file is None or is_open else self._file.rank_in(name)
+
+    # --- the end
+
+    def close(self, *, release: bool = True) -> None:
+        """Close all models and the connection. Steps in flight raise `OutcomeUnknown`.
+
+        A second call does nothing, and neither does a call in a forked child.
+
+        Args:
+            release: Release the ranks and locks now. Otherwise they become free when their leases expire.
+
+        Raises:
+            FailedPrecondition: It was called from a callback of this client.
+        """
+        if not self._calls.own_process:
+            return
+        if self._calls.thread.inside:
+            raise FailedPrecondition("close() in a callback of the client", "close the client from another thread")
+        with self._lock:
+            if self._calls.closed:
+                return
+            self._calls.closed = True
+            models, self._models = self._models, []
+        self._forget()
+        if release:
+            self._release_locks()
+        for model in models:
+            release = components(model).handle.close(release) and release  # only one model waits for dead servers
+        try:
+            outcome(self._calls.thread.submit(self._shut()), CLOSE_TIMEOUT_S)
+        except (ParameterServerError, TimeoutError):
+            pass  # nothing more can be done; what is still open closes with the process
+        self._calls.thread.stop()
+        if self._file is not None:
+            self._file.close()
+
+    async def _shut(self) -> None:
+        if hasattr(self, "_watchers"):
+            await self._watchers.close()
+        if hasattr(self, "_network"):
+            await self._network.close()
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def _forget_model(self, model: Model) -> None:
+        with self._lock:
+            if model in self._models:
+                self._models.remove(model)
+
+
+def _default_name() -> str:
+    host = re.sub(r"[^A-Za-z0-9.-]", "-", socket.gethostname()).strip(".-")[:60] or "worker"
+    return f"{host}-{os.getpid()}"
+
+
+async def _value(function: Callable[[], T]) -> T:
+    return function()

@@ -1,0 +1,228 @@
+"""Connects a model handle with a device: weights are copied there, and gradients back.
+
+    link = Link(model)
+    weights = link.pull()
+    while model.step < steps:
+        ... link.put("w2", gradient) as soon as it is there, then "w1" ...
+        link.push_pull().result()
+        weights = link.load()
+
+Works the same with NumPy and CuPy. Invariants: gradients that are being sent are not overwritten, so none can be put
+while a step is in flight; if the device fails during a step, nothing of the step is sent. Must not know: streams,
+kernels.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Any, cast
+
+from paramserver.model.spec import NonFinite
+from paramserver.worker import device as devices
+from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.device.backend import Array
+from paramserver.worker.device.incoming import Incoming
+from paramserver.worker.device.outgoing import Outgoing
+from paramserver.worker.device.scaling import LossScale
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.types.tensors import Tensors
+
+
+class Link:
+    """Moves a model's weights to a GPU and its gradients back. It also works with NumPy.
+
+    A link keeps one gradient and one copy of the weights on the device and in page-locked host memory. It is not
+    thread-safe and has no asyncio version.
+
+    Examples:
+        ```python
+        link = paramserver.Link(model)
+        weights = link.pull()
+        for step in model.steps(500):
+            for name, gradient in backward_pass(weights):
+                link.put(name, gradient)
+            link.push_pull(step=step).result()
+            weights = link.load()
+        ```
+    """
+
+    def __init__(
+        self, model: Model, device: devices.Device | str = "auto", *, loss_scale: LossScale | None = None
+    ) -> None:
+        """Create a link.
+
+        Args:
+            model: An open model.
+            device: `"auto"`, `"numpy"`, `"cupy"` or a device object. The link uses the current GPU. If you have not
+                selected one, it selects the GPU that `LOCAL_RANK` names.
+            loss_scale: Enables loss scaling. The model must use `NonFinite.SKIP`.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+            DeviceFailed: The device cannot be used.
+        """
+        self.device = devices.get(device) if isinstance(device, str) else device
+        if device == "auto" and self.device.problem:
+            warnings.warn(f"computing with NumPy, because {self.device.problem}", RuntimeWarning, stacklevel=2)
+        if loss_scale is not None and model.spec.non_finite is not NonFinite.SKIP:
+            raise InvalidArgument(
+                f"loss_scale, and a model whose policy is {model.spec.non_finite.name.lower()}",
+                "open it with non_finite=NonFinite.SKIP: a step that overflows is left out by all ranks together",
+            )
+        self._model = model
+        self._steps = steps = steps_of(model)
+        self._scale = loss_scale
+        layout, backend = steps.layout, self.device.backend()
+        self._outgoing = Outgoing(layout, steps.preparer.codec, backend, steps.preparer.frozen)
+        self._incoming = Incoming(layout, model.weights_codec, backend)
+
+    @property
+    def weights(self) -> Mapping[str, Array]:
+        """The weights of the last `load` or `pull`, as float32 arrays on the device.
+
+        The arrays are always the same objects. Read them on the calling thread's current stream, and do not write to
+        them.
+
+        Raises:
+            FailedPrecondition: The last `load` failed while copying, so the arrays mix two versions.
+        """
+        if not self._incoming.whole:
+            raise FailedPrecondition("the weights are invalid: copying them to the device failed", "load() them again")
+        return self._incoming.weights
+
+    @property
+    def landed(self) -> Tensors:
+        """The last weights as received in host memory. Do not change them. `version` is -1 while new ones arrive."""
+        return self._incoming.landing
+
+    @property
+    def loss_scale(self) -> float:
+        """The factor by which to multiply this step's loss. It is 1 without loss scaling."""
+        return 1.0 if self._scale is None else self._scale.value
+
+    def pull(self, *, timeout: float | None = None) -> Mapping[str, Array]:
+        """Pull the weights to the device.
+
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            `weights`, which has a float32 array of each tensor's shape.
+
+        Raises:
+            DeviceFailed: Copying to the device failed.
+            ParameterServerError: Any error of `Model.pull`.
+        """
+        self._rest()
+        self._incoming.expect()
+        self._model.pull(timeout=timeout, out=self._incoming.landing)
+        return self.load()
+
+    def put(self, name: str, gradient: Any) -> None:
+        """Submit one tensor's gradient, and start copying it to the host.
+
+        Call this once per tensor and step, as soon as the kernel that computes the gradient is launched on the current
+        stream. Any order works, and the order of the backward pass is fastest.
+
+        Args:
+            name: The tensor's name.
+            gradient: A float array of the tensor's shape. It must not change until `push_pull`.
+
+        Raises:
+            InvalidArgument: The name, shape or type is wrong. Earlier gradients are kept.
+            FailedPrecondition: A step is in flight.
+            DeviceFailed: The device failed. All submitted gradients are discarded.
+        """
+        self._begin()
+        try:
+            self._outgoing.put(name, gradient)
+        except InvalidArgument:
+            raise
+        except BaseException:
+            self._outgoing.close()
+            raise
+
+    def __setitem__(self, name: str, gradient: Any) -> None:
+        """`put`, for code that writes gradients into a dictionary."""
+        self.put(name, gradient)
+
+    def push_pull(
+        self, gradients: Mapping[str, Any] | None = None, *, step: int | None = None, timeout: float | None = None
+    ) -> Future[Tensors]:
+        """Wait until the submitted gradients are in host memory, and push them.
+
+        Args:
+            gradients: An array of each tensor's shape, by name, if you did not call `put`.
+            step: If given, it must equal `Model.step`.
+            timeout: Seconds, as in `Model.push_pull`.
+
+        Returns:
+            A future of `landed`. Call `load()` when it is done.
+
+        Raises:
+            InvalidArgument: A tensor is missing.
+            DeviceFailed: The device failed. Nothing was sent, and the submitted gradients are discarded.
+            ParameterServerError: Any error of `Model.push_pull`.
+        """
+        model = self._model
+        self._rest()
+        try:
+            if gradients is not None:
+                self._begin()
+                self._outgoing.put_all(gradients)
+            # This waits for all work of the device, also for the last `load`, which reads the memory that the step's
+            # weights are received into.
+            staged = self._outgoing.take()
+        except InvalidArgument:
+            if gradients is not None:
+                self._outgoing.close()
+            raise
+        except BaseException:
+            self._outgoing.close()
+            raise
+        skipped, landed = model.counts.skipped, self.landed
+        before = landed.version, landed.versions
+        self._incoming.expect()
+        try:
+            future = model.push_pull(cast(Any, staged), step=step, timeout=timeout, out=landed)
+        except BaseException:
+            landed.version, landed.versions = before  # nothing was sent, so nothing will come
+            raise
+        if self._scale is not None:
+            self._scale.update(model.counts.skipped > skipped)
+        return future
+
+    def load(self) -> Mapping[str, Array]:
+        """Copy the weights of the completed step to the device. Later work on the current stream reads the new values.
+
+        Returns:
+            `weights`.
+
+        Raises:
+            DeviceFailed: Copying failed. The step was applied, but `weights` is invalid until a `load` succeeds.
+            FailedPrecondition: The step is in flight, or its weights did not arrive completely.
+        """
+        self._rest()
+        return self._incoming.load()
+
+    def discard(self) -> None:
+        """Discard the submitted gradients.
+
+        Raises:
+            DeviceFailed: The device failed.
+        """
+        self._outgoing.discard()
+
+    # --- parts
+
+    def _begin(self) -> None:
+        self._steps.check()  # for each gradient, because a process that forked must not touch the device
+        if not self._outgoing.begun:
+            self._rest()
+            self._outgoing.factor = 1.0 / self.loss_scale
+
+    def _rest(self) -> None:
+        self._steps.check()
+        self._steps.check_idle()

@@ -1,0 +1,642 @@
+"""`Model`, the public handle to a model on the servers. It documents the calls and delegates them to its components.
+
+The adapters use the public methods and the step interface that `steps_of` returns, but no private member.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping
+from types import TracebackType
+from typing import Any, NamedTuple, overload
+
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.types import Codec, GradientCodec
+from paramserver.worker.api.model_gather import Gathered, Gathers
+from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.api.model_pull import Pulls
+from paramserver.worker.api.model_rounds import Rounds
+from paramserver.worker.api.model_steps import Handover, Steps
+from paramserver.worker.api.model_tables import Tables
+from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
+from paramserver.worker.concurrency.callbacks import Progress
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.gradients import Counts
+from paramserver.worker.tables.gradient import Rows
+from paramserver.worker.types.consistency import Consistency
+from paramserver.worker.types.param_groups import Hyperparameters
+from paramserver.worker.types.tensors import Contributed, Pushed, Tensors
+
+
+class Components(NamedTuple):
+    """The parts of a `Model`. Their calls return futures, so the asyncio client shares them."""
+
+    handle: Handle
+    pulls: Pulls
+    steps: Steps
+    rounds: Rounds
+    gathers: Gathers
+
+
+def components(model: Model) -> Components:
+    return Components(model._handle, model._pulls, model._steps, model._rounds, model._gathers)
+
+
+def steps_of(model: Model) -> Steps:
+    """The step interface, for framework adapters."""
+    return model._steps
+
+
+class Model:
+    """A handle to a model on the servers, as returned by `Client.model`. It is also a context manager.
+
+    Only one thread at a time may use it. Calls raise `Closed` after `close()`, and `Forked` in a forked child process.
+
+    Examples:
+        ```python
+        weights = model.pull()
+        for step in model.steps(500):
+            gradients = compute_gradients(weights, batch(model.rank, step))
+            weights = model.push_pull(gradients, step=step).result()
+        ```
+    """
+
+    def __init__(self, handle: Handle, closed: Callable[[Model], None]) -> None:
+        self.name = handle.name
+        self._handle = handle
+        self._calls = handle.calls
+        self._pulls = Pulls(handle)
+        self._steps = Steps(handle, self._pulls)
+        self._rounds = Rounds(handle, self._steps)
+        self._gathers = Gathers(handle, self._steps)
+        self._tell_closed = closed
+
+    @property
+    def _engine(self) -> Engine:
+        return self._handle.engine
+
+    # --- what it is
+
+    @property
+    def spec(self) -> ModelSpec:
+        """The model's tensors, optimizer, number of ranks and policies."""
+        return self._engine.model.spec
+
+    @property
+    def rank(self) -> int | None:
+        """The rank that this handle pushes as, or None if it only pulls."""
+        return self._engine.rank
+
+    @property
+    def groups(self) -> tuple[int, ...]:
+        """The Raft groups that store this model's blocks."""
+        return tuple(shard.group for shard in self._engine.model.shards)
+
+    @property
+    def tables(self) -> Tables:
+        """The model's embedding tables, by name."""
+        return Tables(self._handle)
+
+    @property
+    def codec(self) -> Codec | GradientCodec:
+        """The encoding of the gradients that this handle pushes."""
+        return self._engine.codec
+
+    @property
+    def weights_codec(self) -> Codec:
+        """The encoding of the weights that this handle receives."""
+        return self._engine.weights_codec
+
+    @property
+    def counts(self) -> Counts:
+        """How many gradients of this handle were `rejected`, `skipped` and `clipped`."""
+        return self._handle.preparer.counts
+
+    def why(self) -> str:
+        """Describe in one line what the step in flight is waiting for.
+
+        Returns:
+            The description, or an empty string if no problem is known.
+
+        Raises:
+            Closed: The handle is closed.
+        """
+        self._handle.check()
+        return self._engine.why()
+
+    def absent_ranks(self, timeout: float | None = None) -> Future[list[int]]:
+        """List the ranks that no worker holds. A step waits for them.
+
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            A future of the list. It may raise `Unavailable` or `DeadlineExceeded`.
+        """
+        self._handle.check()
+        return self._calls.start(self._engine.absent_ranks(), timeout, f"absent ranks of {self.name!r}")
+
+    # --- reading
+
+    @overload
+    def pull(
+        self,
+        tensors: Collection[str] | None = None,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        if_newer_than: None = None,
+        timeout: float | None = None,
+        out: Mapping[str, Any] | None = None,
+    ) -> Tensors: ...
+
+    @overload
+    def pull(
+        self,
+        tensors: Collection[str] | None = None,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        if_newer_than: int,
+        timeout: float | None = None,
+        out: Mapping[str, Any] | None = None,
+    ) -> Tensors | None: ...
+
+    def pull(
+        self,
+        tensors: Collection[str] | None = None,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        if_newer_than: int | None = None,
+        timeout: float | None = None,
+        out: Mapping[str, Any] | None = None,
+    ) -> Tensors | None:
+        """Read the weights.
+
+        By default all blocks have the same version: `step` for a handle with a rank, and otherwise the newest that all
+        blocks have. Without a quorum, or with `if_newer_than`, a replica that is behind may answer with an older one.
+        With `min_version` or `consistency`, each block is read separately, so versions may differ by one during
+        training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
+
+        In asynchronous training, each block is read as it is now, and includes all steps of this handle's rank.
+        `version` is rejected, and `if_newer_than` returns None unless all blocks have a higher version.
+
+        Args:
+            tensors: The names of the tensors to read. The default is all. Only their blocks are sent.
+            version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions. It
+                excludes `min_version`, `consistency` and `if_newer_than`.
+            min_version: Read at least this version of every block.
+            consistency: `LINEARIZABLE` or `bounded(age_ms)`. Without a quorum, the call retries until it times out.
+            if_newer_than: Return None unless some block has a higher version. This check costs a few bytes per block.
+            timeout: Seconds. The default is the client's timeout.
+            out: A `Tensors` with the same names to fill and return, or your own float arrays by name (NumPy, CuPy or
+                DLPack) to fill in addition to the result. It changes only after all weights have arrived, which needs
+                memory for one more copy of the model.
+
+        Returns:
+            A float32 array of each tensor's shape, by name.
+
+        Raises:
+            Gone: The servers no longer keep the version.
+            InvalidArgument: An argument is invalid.
+            DeadlineExceeded: The call timed out.
+            DeviceFailed: Copying to a GPU failed. Only this error leaves `out` partly overwritten.
+        """
+        self._steps.settle(min_version if version is None else version)
+        future = self._pulls.start(tensors, version, min_version, consistency, if_newer_than, timeout, out)
+        return self._calls.result(future)
+
+    @overload
+    def pull_later(
+        self,
+        tensors: Collection[str] | None = None,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        if_newer_than: None = None,
+        timeout: float | None = None,
+        out: Mapping[str, Any] | None = None,
+    ) -> Future[Tensors]: ...
+
+    @overload
+    def pull_later(
+        self,
+        tensors: Collection[str] | None = None,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        if_newer_than: int,
+        timeout: float | None = None,
+        out: Mapping[str, Any] | None = None,
+    ) -> Future[Tensors | None]: ...
+
+    def pull_later(
+        self,
+        tensors: Collection[str] | None = None,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        if_newer_than: int | None = None,
+        timeout: float | None = None,
+        out: Mapping[str, Any] | None = None,
+    ) -> Future[Tensors] | Future[Tensors | None]:
+        """Start a `pull` in the background. Do not read `out` until it is done.
+
+        Returns:
+            A future of the result of `pull`.
+
+        Raises:
+            InvalidArgument: An argument is invalid. The future raises the other errors of `pull`.
+        """
+        return self._pulls.start(tensors, version, min_version, consistency, if_newer_than, timeout, out)
+
+    # --- steps
+
+    @property
+    def step(self) -> int:
+        """The next step to compute and push. After a restart, it is the model's current step. In asynchronous training
+        each rank counts its own steps."""
+        return self._steps.step
+
+    @property
+    def grad_norm(self) -> float | None:
+        """The norm of the last step's mean gradient before clipping, the same on every rank. It is NaN if the step was
+        skipped, and None without `max_grad_norm` or before the first step."""
+        return self._steps.grad_norm
+
+    @property
+    def skipped(self) -> bool:
+        """Whether the last step was skipped on all ranks because a gradient was not finite. Only a model with parameter
+        groups reports this."""
+        return self._steps.skipped
+
+    def steps(self, until: int) -> Iterator[int]:
+        """Iterate over the remaining steps, for a loop that pushes each of them.
+
+        If no step remains, the `paramserver` logger warns and explains how to start over.
+
+        Args:
+            until: The total number of steps, including those of earlier runs.
+
+        Raises:
+            Forked: The process was forked.
+        """
+        return self._steps.until(until, "step")
+
+    def buffer(self) -> Tensors:
+        """Allocate gradient arrays that `push_pull` sends without a copy. Do not change them while a step is in flight.
+
+        Returns:
+            An uninitialized float32 array of each tensor's shape, by name.
+
+        Raises:
+            Closed: The handle is closed.
+        """
+        self._handle.check()
+        return Tensors(self._engine.layout)
+
+    def push_pull(
+        self,
+        gradients: Mapping[str, Any] | None = None,
+        *,
+        step: int | None = None,
+        partial: bool = False,
+        timeout: float | None = None,
+        out: Mapping[str, Any] | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+        table_rates: Mapping[str, float] | None = None,
+    ) -> Future[Tensors]:
+        """Push this rank's gradient for the current step, and request the updated weights.
+
+        Args:
+            gradients: A float array of each tensor's shape, by name: NumPy, CuPy or DLPack, with any strides. They are
+                copied, unless they are `Tensors` such as those of `buffer()`, which must not change until the step is
+                done. If None, the sum from `accumulate` is pushed.
+            step: If given, it must equal `self.step`.
+            partial: Allow missing tensors. With parameter groups, a tensor that no rank gives stays unchanged, as in
+                PyTorch. Without groups, a block stays unchanged if no rank gives any of its tensors, and otherwise
+                missing tensors count as zeros.
+            timeout: Seconds until the future raises `DeadlineExceeded`. The default is the client's timeout. After a
+                timeout, `wait()` continues the step.
+            out: As in `pull`. Do not read it until the step is done.
+            hyperparameters: Values for this step only, such as `{"learning_rate": 0.01}`, or a list with one dictionary
+                per parameter group. All ranks must pass the same values.
+            buffers: The new values of changed buffers, by name. The servers keep those of the lowest rank.
+            rows: For each table, a pair of integer keys of any shape and their gradients of shape
+                `keys.shape + (dim,)`. They are copied, and the gradients of a repeated key are added. The distinct rows
+                of all tables may take at most 256 MiB. With `partial`, tables or all tensors may be missing.
+            table_rates: The learning rate of some tables for this step only, by name. All ranks must pass the same
+                values. The other tables' rates change in proportion to the model's rate.
+
+        Returns:
+            A future of the weights after the step. It completes when the update is applied and on the disks of a
+            majority. It may raise `RankTaken`, `StepPassed`, `OutcomeUnknown` or `DeadlineExceeded`.
+
+        Raises:
+            InvalidArgument: A gradient has the wrong name, shape or type. Like the following errors, it is raised
+                before anything is sent.
+            NonFinite: A gradient contains NaN or infinity, and the model's policy rejects it.
+            NormTooLarge: The norm exceeds `reject_norm`.
+            FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
+        """
+        return self._steps.push_pull(
+            gradients,
+            step=step,
+            partial=partial,
+            timeout=timeout,
+            out=out,
+            hyperparameters=hyperparameters,
+            buffers=buffers,
+            rows=rows,
+            table_rates=table_rates,
+        )
+
+    def begin(
+        self,
+        *,
+        step: int | None = None,
+        out: Mapping[str, Any] | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        table_rates: Mapping[str, float] | None = None,
+    ) -> Handover:
+        """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
+
+        Blocks are sent in the model's tensor order, so declare the last layer first. Each tensor is checked when you
+        put it, because a partly sent step cannot be withdrawn. `clip_norm`, `reject_norm` and `NonFinite.SKIP` need the
+        complete gradient, so with them nothing is sent before `finish`.
+
+        Args:
+            step: As in `push_pull`.
+            out: As in `push_pull`.
+            hyperparameters: As in `push_pull`.
+            table_rates: As in `push_pull`.
+
+        Returns:
+            The open step. No other step can be pushed until it is finished.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or gradients were accumulated.
+            FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
+            ParameterServerError: The handle's previous step failed with this error.
+        """
+        return self._calls.result(self._steps.begin(step, out, hyperparameters, table_rates))
+
+    def push(
+        self,
+        gradients: Mapping[str, Any] | None = None,
+        *,
+        step: int | None = None,
+        partial: bool = False,
+        timeout: float | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+        table_rates: Mapping[str, float] | None = None,
+    ) -> Future[Pushed]:
+        """Push this rank's gradient without requesting the weights.
+
+        It takes the same arguments and raises the same errors as `push_pull`. In addition, `step` may be an earlier
+        step. Nothing is sent then, and the result reports a duplicate.
+
+        Returns:
+            A future that completes when every block is applied. `pull()` then returns the new weights.
+        """
+        return self._steps.push(
+            gradients,
+            step=step,
+            partial=partial,
+            timeout=timeout,
+            hyperparameters=hyperparameters,
+            buffers=buffers,
+            rows=rows,
+            table_rates=table_rates,
+        )
+
+    def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
+        """Add `weight * gradients` to a local sum, for gradient accumulation.
+
+        `push_pull()` or `push()` without gradients pushes the sum. It is computed in float32 in the order of the calls,
+        so the same calls give bit-identical results.
+
+        Args:
+            gradients: A float array of each tensor's shape, by name. They are not modified.
+            weight: Pass `1 / n` to average `n` micro-batches.
+
+        Returns:
+            The number of gradients in the sum.
+
+        Raises:
+            InvalidArgument: A gradient has the wrong name, shape or type.
+            FailedPrecondition: A step is in flight.
+        """
+        return self._steps.accumulate(gradients, weight=weight)
+
+    def discard(self) -> None:
+        """Discard the accumulated gradients.
+
+        Raises:
+            Closed: The handle is closed.
+        """
+        self._handle.check()
+        self._handle.preparer.discard()
+
+    def wait(self, timeout: float | None = None) -> Tensors:
+        """Wait for the last pushed step, and continue it if it timed out.
+
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The weights after the step. After `push`, they are pulled.
+
+        Raises:
+            FailedPrecondition: No step was pushed.
+            ParameterServerError: Any error of the future of `push_pull`.
+        """
+        return self.resume(timeout=timeout).result()
+
+    def resume(self, *, timeout: float | None = None) -> Future[Tensors]:
+        """Like `wait`, but return a future with a new timeout of `timeout` seconds.
+
+        Raises:
+            FailedPrecondition: No step was pushed.
+        """
+        return self._steps.resume(timeout)
+
+    def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
+        """Exchange a small value with the other ranks, such as a loss or the decision to stop early.
+
+        Every rank must make the same call between the same two steps, and every rank receives the same list. A rank
+        that is restarted and repeats the call receives the stored list. If a rank is restarted past the call before it
+        sent its value, the others receive a list without that value; `DistributedOptimizer.track` prevents this.
+
+        Args:
+            value: at most 64 KiB of numbers, strings, lists, dictionaries, NumPy arrays or PyTorch tensors.
+            step: the step of the training loop that the value belongs to.
+            key: distinguishes several calls for a step that has not been pushed yet.
+            timeout: seconds; None uses the client's.
+
+        Returns:
+            A list of the values in the order of the ranks. Its attribute `ranks` lists those ranks.
+
+        Raises:
+            InvalidArgument: the value is too large or has an unsupported type.
+            FailedPrecondition: the handle holds no rank, a key is needed, or a server is too old.
+            DeadlineExceeded: a rank did not make the call. The error names it.
+        """
+        return self._calls.result(self._gathers.start(value, step, key, timeout))
+
+    # --- rounds
+
+    @property
+    def round(self) -> int:
+        """The round that this member contributes to next, which is the version of the weights it received last."""
+        return self.step
+
+    def rounds(self, until: int) -> Iterator[int]:
+        """Yield the number of each round until the model has completed `until` rounds.
+
+        Call `join` first, and contribute once per iteration. A warning is logged if no round is left.
+
+        Raises:
+            Forked: The handle is used in a forked child process.
+        """
+        return self._steps.until(until, "round")
+
+    def join(self, *, timeout: float | None = None) -> Tensors:
+        """Become a member of a model with `mode=paramserver.rounds()`.
+
+        Args:
+            timeout: Seconds to wait. None uses the client's timeout.
+
+        Returns:
+            The newest weights, from which the local steps start.
+
+        Raises:
+            FailedPrecondition: The model is not trained in rounds, or this handle has already joined.
+            ResourceExhausted: The model already has the maximum number of members.
+            Unavailable: No server responds.
+            DeadlineExceeded: The call did not finish in time.
+        """
+        return self._calls.result(self._rounds.join(timeout))
+
+    def contribute(
+        self,
+        delta: Mapping[str, Any],
+        *,
+        weight: int = 1,
+        of_round: int | None = None,
+        timeout: float | None = None,
+        buffers: Mapping[str, Any] | None = None,
+    ) -> Future[Contributed]:
+        """Contribute a pseudo-gradient to the current round.
+
+        The servers' optimizer uses the weighted mean of the members' contributions as its gradient. With
+        `NonFinite.SKIP`, a contribution that contains NaN or infinity excludes only this member from the round.
+
+        Args:
+            delta: For every trained tensor, the weights before the local steps minus the weights after them. The
+                arrays are copied, unless they come from `buffer()`.
+            weight: The weight in the mean, an integer from 1 to 2^24. It is usually the number of local steps.
+            of_round: The round that the caller expects. Another round than `self.round` is an error.
+            timeout: Seconds to wait; None uses the client's timeout. Allow more than the duration of a round, because
+                a late member waits for the next round to begin. After a timeout you can repeat the call.
+            buffers: The current values of the model's buffers. The servers average float arrays with the same weights,
+                and take integer and boolean arrays from the member with the lowest number.
+
+        Returns:
+            A future that is done when the weights after the round have arrived. If the round began without this
+                member, the contribution changes nothing, `counted` is False, and the weights are the newest ones.
+
+        Raises:
+            InvalidArgument: A tensor or `weight` is not valid.
+            FailedPrecondition: The handle has not joined, the round is another one, or a contribution is in flight.
+            NonFinite: The contribution is not finite, and the model's policy is to reject it.
+            NormTooLarge: The contribution exceeds `reject_norm`.
+        """
+        return self._rounds.contribute(delta, weight=weight, of_round=of_round, timeout=timeout, buffers=buffers)
+
+    def leave(self, *, timeout: float | None = None) -> None:
+        """Stop being a member, so that rounds no longer wait for this handle. It can `join` again.
+
+        Args:
+            timeout: Seconds to wait. None uses the client's timeout.
+
+        Raises:
+            FailedPrecondition: A contribution is in flight.
+            Unavailable: No server responds.
+            DeadlineExceeded: The call did not finish in time.
+        """
+        self._calls.result(self._rounds.leave(timeout))
+
+    # --- the model as a whole
+
+    def set_learning_rate(self, value: float, from_step: int | None = None, *, timeout: float | None = None) -> int:
+        """Change the learning rate for all ranks, from a given step until the next change.
+
+        Any handle may call this. No block passes that step until the servers agree, so training pauses briefly if the
+        step is near. A second change for the same step replaces the first.
+
+        In asynchronous training, omit `from_step`. The rate applies to every push after this call, which returns 0.
+
+        Args:
+            value: The learning rate, which is rounded to float32.
+            from_step: The first step that uses it, which may be far ahead. The default is the next possible step.
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The first step that uses the new rate. It is later than `from_step` if training passed that step meanwhile.
+
+        Raises:
+            InvalidArgument: The value is NaN, negative or too large for float32.
+            FailedPrecondition: The step is in the past. The message names the earliest possible step.
+            NotFound: The model was deleted.
+            DeadlineExceeded: The call timed out. The change may still take effect.
+        """
+        return self._calls.result(self._handle.set_learning_rate(value, from_step, timeout))
+
+    def save(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        step: int | None = None,
+        timeout: float = SAVE_TIMEOUT_S,
+        progress: Progress | None = None,
+        weights_only: bool = False,
+    ) -> Saved:
+        """Save a checkpoint of this model within `timeout` seconds.
+
+        It takes the same arguments and raises the same errors as [`Client.save`][paramserver.Client.save].
+        """
+        self._steps.settle(step)
+        return self._calls.result(self._handle.save(path, step, timeout, progress, weights_only))
+
+    def close(self, *, release: bool = True) -> None:
+        """Close the handle. This call never raises, but a step in flight raises `OutcomeUnknown`.
+
+        A second call does nothing, and neither does a call in a forked child.
+
+        Args:
+            release: Release the rank now. Otherwise it becomes free when its lease expires.
+        """
+        if not self._handle.closed and self._calls.own_process:
+            self._tell_closed(self)
+            self._handle.close(release)
+
+    def __enter__(self) -> Model:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()

@@ -1,0 +1,217 @@
+"""Opens a model by name and spec: creates it if there is none, and sees to it that it gets its initial values.
+
+A model may be left without values because the client that was to send them failed. It must not keep its name from a
+model of another spec. A client that wants to create one takes the initialization lease, so that no other client can be
+sending values, deletes the empty model, and creates its own. That one has another id, so that values still on their way
+to the first never reach it. The same goes for a name whose publisher left without a version.
+
+Invariants: everything that can be checked without computing a value is checked before a model is created; a model that
+has values, or is being given them, is never deleted. Must not know: ranks, steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import shlex
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from paramserver.common.listing import listed
+from paramserver.common.names import composed
+from paramserver.model.layout import Layout
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.model.versions import SEPARATOR, part_name
+from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
+from paramserver.worker.push.initial_values import Initial, Initializer, Replaced
+from paramserver.worker.types.spec import Spec
+
+LOOK_S = 0.5
+"""How often to look whether the client that is sending values still renews its lease."""
+
+
+def start_over(name: str, servers: Iterable[str]) -> str:
+    """The end of a hint, for whoever needs the model no more."""
+    return f"to start over: {_delete_command(name, servers)}"
+
+
+def _delete_command(name: str, servers: Iterable[str]) -> str:
+    where = ["--servers", ",".join(servers)]
+    words = [*where, "--", name] if name.startswith("-") else [name, *where]
+    return shlex.join(["paramserver", "model", "delete", *words])
+
+
+class ModelCreator:
+    """Of one client. `servers`: as its user named them."""
+
+    def __init__(self, catalogue: Catalogue, servers: Iterable[str]) -> None:
+        self._catalogue = catalogue
+        self._servers = servers
+        self._filling: dict[str, asyncio.Lock] = {}
+        """By name. All calls of a client share its initialization lease, so only one at a time may send values."""
+
+    async def opened(
+        self,
+        spec: Spec,
+        name: str,
+        initial: Initial | None,
+        initializer: Initializer,
+        judged: Callable[[Layout], None],
+    ) -> Description:
+        """The model of that name and spec, open. `judged` checks the caller's other arguments against the layout: it
+        raises InvalidArgument before anything is created. Also raises SpecMismatch, and what `initial` raises."""
+        asked = spec.named(name)
+        try:
+            judged(Layout(asked))
+            if initial is not None and not callable(initial):
+                await apart(lambda: _check(asked, initial))
+        except InvalidArgument as problem:
+            await self._refuse_unless_open(name, problem)
+        while True:
+            initializer.state = f"another call of this client is opening model {name!r}"
+            async with self._filling.setdefault(composed(name), asyncio.Lock()):
+                initializer.state = f"the servers have not yet created model {name!r}"
+                described = await self._create(spec, asked)
+                if initial is not None:
+                    try:
+                        return await initializer.run(described, initial)
+                    except Replaced:
+                        continue  # it may be empty, or deleted again: begin anew
+            try:
+                return await initializer.run(described, None)
+            except Replaced as replaced:
+                cause = f"model {name!r} was recreated with another spec by the client that initializes it"
+                raise SpecMismatch(cause, "open it with that spec", found=replaced.found, asked=asked) from None
+
+    async def frees(self, name: str, asked: ModelSpec | None = None) -> bool:
+        """Free the name for another spec. Returns whether that was possible: there is no model of that name, or it was
+        empty and could be deleted. A model of the spec `asked`, which another client has just created, stays."""
+        try:
+            found = await self._catalogue.describe(name)
+        except NotFound:
+            return True
+        if found.spec == asked:
+            return True
+        if found.spec.mode is Mode.PUBLISHED:
+            return await self._removed_unpublished(found)
+        return not found.open and not await self._removed(found)
+
+    async def _refuse_unless_open(self, name: str, problem: InvalidArgument) -> None:
+        """Raise `problem`, which is about initial values, unless the model is open already and does not need them."""
+        try:
+            found = await self._catalogue.describe(name)
+        except NotFound:
+            raise problem from None
+        if not found.open:
+            raise problem
+
+    async def _create(self, spec: Spec, asked: ModelSpec) -> Description:
+        while True:
+            try:
+                return await self._catalogue.create(asked)
+            except SpecMismatch as mismatch:
+                try:
+                    found = await self._catalogue.describe(asked.name)
+                except NotFound:
+                    continue  # it was deleted meanwhile
+                asked = replace(asked, name=found.spec.name)  # its accents may be written in another way
+                if spec.any_blocks and found.spec == replace(asked, block_bytes=found.spec.block_bytes):
+                    return found
+                if spec.any_blocks and asked.tables and found.open and asked.block_bytes != found.spec.block_bytes:
+                    asked = replace(asked, block_bytes=found.spec.block_bytes)
+                    continue  # the servers accept another max_rows
+                if found.spec.mode is Mode.PUBLISHED:
+                    if await self._removed_unpublished(found):
+                        continue
+                    command = _delete_command(asked.name, self._servers)
+                    cause = f"the name {asked.name!r} belongs to published weights"
+                    hint = f"choose another name; to free this one, which deletes all its versions: {command}"
+                    raise SpecMismatch(cause, hint, found=found.spec, asked=asked) from None
+                if not found.open and not (holder := await self._removed(found)):
+                    continue
+                hint = f"{mismatch.hint}; {start_over(asked.name, self._servers)}"
+                if not found.open:
+                    hint = f"{holder}; open the model with its own spec, or choose another name"
+                raise SpecMismatch(mismatch.cause, hint, found=found.spec, asked=asked) from None
+
+    async def _removed(self, found: Description) -> str:
+        """Delete an empty model to make room for another spec. Returns why that is not possible; empty if it was
+        done."""
+        ends_ms: float = math.inf
+        try:
+            while not (claim := await self._catalogue.claim_initialization(found)).granted:
+                if claim.open:
+                    return "it has just received its initial values"
+                if claim.lease_ends_ms >= ends_ms:
+                    return f"{claim.holder} is sending its initial values"
+                ends_ms = claim.lease_ends_ms
+                await asyncio.sleep(min(LOOK_S, ends_ms / 1000))
+        except (NotFound, FailedPrecondition):
+            return ""  # another client did it
+        try:
+            await self._catalogue.delete(found, force=False)
+        except NotFound:
+            return ""
+        except FailedPrecondition as error:
+            return error.cause
+        return ""
+
+    async def _removed_unpublished(self, found: Description) -> bool:
+        """Delete a published name that has neither a version nor a publisher. Returns whether it is gone."""
+        if not found.open:
+            return not await self._removed(found)
+        if found.published or found.ranks[0].held or SEPARATOR in found.spec.name:
+            return False
+        with contextlib.suppress(NotFound):
+            await self._catalogue.describe(part_name(found.spec.name, 0))
+            return False  # its parts may have versions, and go only with it
+        try:
+            with contextlib.suppress(NotFound):  # another client did it
+                await self._catalogue.delete(found, force=False, unpublished=True)
+        except FailedPrecondition:
+            return False
+        return True
+
+
+def _check(spec: ModelSpec, initial: Mapping[str, Any]) -> None:
+    """Check the names and shapes of initial values, without reading any. Raises InvalidArgument."""
+    if not isinstance(initial, Mapping):
+        raise InvalidArgument(f"initial: {type(initial).__name__}", "expected a mapping of tensor names to arrays")
+    if not isinstance(initial, dict):
+        return  # a mapping that may read a file for each value, which is to happen only once
+    shapes = {tensor.name: tensor.shape for tensor in spec.tensors}
+    unknown = (name for name in initial if name not in shapes)
+    problems = [f"tensor {name!r}: expected a tensor of the model, received an unknown one" for name in unknown]
+    for name, shape in shapes.items():
+        if name not in initial:
+            problems.append(f"tensor {name!r}: expected shape {shape}, received nothing")
+        elif (problem := _of_array(initial[name], shape)) is not None:
+            problems.append(f"tensor {name!r}: {problem}")
+    if problems:
+        raise InvalidArgument(f"initial: {listed(problems)}")
+
+
+def _of_array(value: Any, shape: tuple[int, ...]) -> str | None:
+    """What is wrong with a value, if anything. For arrays of other libraries only the shape is checked here; their type
+    is when they are read."""
+    kind = type(value).__name__
+    if not hasattr(value, "shape"):
+        if hasattr(value, "__dlpack__"):
+            return None
+        try:
+            value = np.asarray(value)
+        except ValueError:  # lists of different lengths
+            return f"expected an array of floats, received {kind}"
+        if value.dtype == object:
+            return f"expected an array of floats, received {kind}"
+    if tuple(value.shape) != shape:
+        return f"expected shape {shape}, received shape {tuple(value.shape)}"
+    if isinstance(value, np.ndarray) and value.dtype.kind in "?biucmMOSU":
+        return f"expected floats, received {value.dtype}"
+    return None

@@ -1,0 +1,72 @@
+"""The component of `Model` that exchanges a small value between the ranks (S18 gathers-are-final)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from paramserver.wire.records import GATHER_BYTES_MAX
+from paramserver.worker.api import plain_data
+from paramserver.worker.api.arguments import check_version
+from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.push.rounds import MemberEngine
+
+KEY_CHARACTERS_MAX = 50
+
+
+class Gathered(list[Any]):
+    """The values of a gather, in the order of the ranks. `ranks` lists the rank that each value came from."""
+
+    def __init__(self, values: Mapping[int, Any]) -> None:
+        self.ranks = tuple(sorted(values))
+        super().__init__(values[rank] for rank in self.ranks)
+
+
+class Gathers:
+    def __init__(self, handle: Handle, steps: Steps) -> None:
+        self._handle = handle
+        self._steps = steps
+        self._gathers: Counter[tuple[int, int, str]] = Counter()
+        """By position, step and key: the gathers that this handle has finished since it last pushed."""
+
+    def start(self, value: Any, step: int, key: str, timeout: float | None) -> Future[Gathered]:
+        self._handle.check()
+        check_version("step", step)
+        if not isinstance(key, str) or len(key) > KEY_CHARACTERS_MAX or not key.isprintable():
+            raise InvalidArgument(f"key {key!r}", f"expected a string of at most {KEY_CHARACTERS_MAX} characters")
+        engine = self._handle.engine
+        if engine.rank is None or isinstance(engine, MemberEngine):
+            cause = f"this handle of model {self._handle.name!r} cannot gather"
+            raise FailedPrecondition(cause, "open a model that is trained in steps, with rank=...")
+        if engine.model.spec.mode.asynchronous:
+            cause = f"gather() needs all ranks at one step, but model {self._handle.name!r} is asynchronous"
+            raise FailedPrecondition(cause, "use mode=paramserver.bsp(), or let each rank decide for itself")
+        data = plain_data.dumps(value, "the value of gather()", GATHER_BYTES_MAX)
+        position = max(engine.step, self._steps.pushed)
+        self._gathers = Counter({call: count for call, count in self._gathers.items() if call[0] == position})
+        call = position, step, key
+        earlier = self._gathers[call]
+        if earlier and step >= position:
+            # A restarted rank may resume between the two calls, and could not tell which of them it is making.
+            raise FailedPrecondition(
+                f"gather() was already called for step {step}, which has not been pushed yet",
+                "give each call a key= of its own",
+            )
+
+        async def work() -> Gathered:
+            values = await engine.values.gather(engine.lease, position, f"{step}/{earlier}/{key}", data)
+            self._gathers[call] += 1
+            return Gathered({rank: plain_data.loads(one) for rank, one in values.items()})
+
+        return self._handle.calls.start(
+            work(), timeout, f"gather for step {step} of {self._handle.name!r}", engine.values.why
+        )
+
+
+def gather_once(steps: Steps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
+    """As `Model.gather`, for a caller that never uses a key twice for one step."""
+    return steps.result(Gathers(steps._handle, steps).start(value, step, key, timeout))

@@ -1,0 +1,112 @@
+"""What the components of an open model share: its engine, the client's thread, and whether it is closed.
+
+Every call raises Closed after `close`, and Forked in a forked child process.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from numbers import Real
+from typing import Any
+
+from paramserver.model.plan import Plan
+from paramserver.model.spec import Mode, rate_problems
+from paramserver.worker.api.arguments import Rank, check_version
+from paramserver.worker.api.model_admin import ModelAdmin
+from paramserver.worker.checkpoint.save import Saved
+from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.concurrency import interpreter_exit
+from paramserver.worker.concurrency.callbacks import Progress
+from paramserver.worker.concurrency.calls import Calls
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.errors import Closed, InvalidArgument, ParameterServerError
+from paramserver.worker.pull.parts import Parts
+from paramserver.worker.push.asynchronous import AsyncEngine
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.gradients import GradientPreparer, Norms
+from paramserver.worker.push.rounds import MemberEngine
+from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S
+from paramserver.worker.types.param_groups import plan_of
+
+
+class Handle:
+    def __init__(self, name: str, calls: Calls, admin: ModelAdmin, plan: Plan) -> None:
+        self.name = name
+        self.calls = calls
+        self.admin = admin
+        self.plan = plan
+        """What every step of this handle sends besides its hyperparameters."""
+        self.closed = False
+
+    async def open(
+        self,
+        described: Description,
+        rank: Rank | None,
+        *,
+        before: int | None,
+        norms: Norms,
+        frozen: Collection[str],
+        **parts: Any,
+    ) -> None:
+        """`before`: the rank that this session had in an earlier process."""
+        plan_of(described.spec, self.plan, None)
+        self._opened_with = {"norms": norms, "frozen": frozen, **parts}
+        mode = described.spec.mode
+        engine = MemberEngine if mode is Mode.ROUNDS else AsyncEngine if mode.asynchronous else Engine
+        self.engine: Engine = engine(model=described, **parts)
+        self.preparer = GradientPreparer(self.engine.layout, self.engine.codec, norms, frozen)
+        self.parts = Parts(self.engine.layout)
+        if isinstance(rank, int):
+            await self.engine.claim(rank)
+        elif rank is not None:
+            await self.engine.claim_any(before)
+
+    def reopen(self, described: Description, timeout: float | None) -> None:
+        """Continue with the same rank in the generation that has replaced this handle's."""
+        rank = self.engine.rank
+
+        async def work() -> None:
+            await self.engine.close(release=False)
+            await self.open(described, rank, before=None, **self._opened_with)
+
+        self.calls.result(self.calls.start(work(), timeout, f"model {self.name!r}"))
+
+    def check(self) -> None:
+        self.calls.check()
+        if self.closed:
+            interpreter_exit.rest()
+            raise Closed(f"model {self.name!r} is closed", "open it again with Client.model()")
+
+    def set_learning_rate(self, value: float, from_step: int | None, timeout: float | None) -> Future[int]:
+        self.check()
+        if isinstance(value, bool) or not isinstance(value, Real):
+            raise InvalidArgument(f"value {value!r}", "expected a number, the learning rate")
+        if problems := rate_problems("value", float(value)):
+            raise InvalidArgument(str(problems[0]))
+        if from_step is not None:
+            check_version("from_step", from_step)
+        work = self.engine.set_learning_rate(float(value), from_step)
+        what = f"learning rate of {self.name!r}"
+        return self.calls.start(work, timeout, what, lambda: self.engine.catalogue_problem)
+
+    def save(
+        self,
+        path: str | os.PathLike[str],
+        step: int | None,
+        timeout: float,
+        progress: Progress | None,
+        weights_only: bool = False,
+    ) -> Future[Saved]:
+        self.check()
+        return self.admin._start_save(self.name, path, step, timeout, progress, weights_only)
+
+    def close(self, release: bool) -> bool:
+        """Returns False if no server responded in time. The lease then expires."""
+        self.closed = True
+        try:
+            closing = self.calls.start(self.engine.close(release), CLOSE_TIMEOUT_S, f"closing {self.name!r}")
+            self.calls.result(closing)
+        except ParameterServerError:
+            return False
+        return True

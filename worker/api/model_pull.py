@@ -1,0 +1,105 @@
+"""The component of `Model` that reads weights.
+
+It checks the arguments of a pull and decides where the weights go. The caller's arrays are filled only when all weights
+have arrived, so a call that fails does not change them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any
+
+from paramserver.worker.api.arguments import check_version
+from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.device.arrays import Destination
+from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.pull.destination import BRIEF_ELEMENTS, Delivery, HeldWeights
+from paramserver.worker.pull.parts import Part
+from paramserver.worker.types.consistency import ANY, Consistency
+from paramserver.worker.types.tensors import StagedWeights, Tensors
+
+if TYPE_CHECKING:
+    from paramserver.worker.device.spread import Spread
+
+
+class Pulls:
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
+        self._spreads: dict[int, Spread] = {}
+        """By the number of the device that weights are copied to."""
+
+    def start(
+        self,
+        tensors: Collection[str] | None,
+        version: int | None,
+        min_version: int | None,
+        consistency: Consistency | None,
+        if_newer_than: int | None,
+        timeout: float | None,
+        out: Mapping[str, Any] | None,
+    ) -> Future[Any]:
+        self._handle.check()
+        for field, value in (
+            ("version", version),
+            ("min_version", min_version),
+            ("if_newer_than", if_newer_than),
+        ):
+            if value is not None:
+                check_version(field, value)
+        if version is not None and min_version is not None:
+            raise InvalidArgument("both version and min_version", "pass one of them")
+        if consistency is not None and not isinstance(consistency, Consistency):
+            raise InvalidArgument(f"consistency {consistency!r}", "expected LINEARIZABLE or bounded(age_ms)")
+        if version is not None and consistency is not None:
+            raise InvalidArgument("both version and consistency", "an exact version has one value on every replica")
+        if version is not None and if_newer_than is not None:
+            raise InvalidArgument("both version and if_newer_than", "pass one of them")
+        part = None if tensors is None else self._handle.parts.of(tensors)
+        target, delivery = self.target(out, part)
+        engine = self._handle.engine
+
+        async def work() -> Tensors | None:
+            found = await engine.pull(
+                target,
+                version=version,
+                min_version=min_version,
+                consistency=consistency or ANY,
+                if_newer_than=if_newer_than,
+                blocks=None if part is None else part.blocks,
+            )
+            return found if found is None or delivery is None else await delivery.of(found)
+
+        return self._handle.calls.start(work(), timeout, f"pull of {self._handle.name!r}", engine.why)
+
+    def target(self, out: Mapping[str, Any] | None, part: Part | None) -> tuple[Any, Delivery | None]:
+        """The `Target` that receives the weights, and how they get from there into the caller's `out`. No `Delivery`:
+        the target itself is returned, because it is new or because the caller decodes it (`StagedWeights`)."""
+        layout = self._handle.engine.layout
+        names = None if part is None else part.names
+        if out is None:
+            return Tensors(layout, names=names), None
+        if isinstance(out, Tensors):
+            same = out.whole if names is None else tuple(out) == names
+            if out.flat.size != layout.elements or not same:
+                raise InvalidArgument(
+                    "out is not a Tensors of this model and these names",
+                    "pass what pull(), push_pull() or buffer() gave",
+                )
+            if isinstance(out, StagedWeights):
+                return out, None
+            return HeldWeights(layout, out), Delivery(HeldWeights.deliver, brief=layout.elements <= BRIEF_ELEMENTS)
+        wanted = [tensor for tensor in layout.spec.tensors if names is None or tensor.name in names]
+        shapes = {tensor.name: tensor.shape for tensor in wanted}
+        destination = Destination(out, shapes, self._spread if names is None else None)
+        brief = destination.on_host and layout.elements <= BRIEF_ELEMENTS
+        return Tensors(layout, names=names), Delivery(destination.filled, brief=brief)
+
+    def _spread(self, number: int) -> Spread:
+        """What copies weights to arrays on that device."""
+        from paramserver.worker.device import of_number
+        from paramserver.worker.device.spread import Spread
+
+        if number not in self._spreads:
+            self._spreads[number] = Spread(self._handle.engine.layout, of_number(number).backend())
+        return self._spreads[number]

@@ -1,0 +1,145 @@
+"""The component of `Model` for training in rounds (E2 roster-first).
+
+A handle makes one contribution at a time, to the round of the weights that it received last.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from paramserver.model.spec import WEIGHT_MAX, NonFinite
+from paramserver.wire.frames import PushKind
+from paramserver.worker.api.arguments import check_version
+from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.push.gradients import PreparedGradient
+from paramserver.worker.push.round_buffers import NO_BUFFERS, Buffers, prepare_round
+from paramserver.worker.push.rounds import MemberEngine
+from paramserver.worker.types.consistency import LINEARIZABLE
+from paramserver.worker.types.tensors import Contributed, Tensors
+
+log = logging.getLogger("paramserver")
+
+WAITS_SHARE = 0.8
+"""Of a contribution's time: how long one that is late may wait for the others."""
+
+
+class Rounds:
+    def __init__(self, handle: Handle, steps: Steps) -> None:
+        self._handle = handle
+        self._steps = steps
+
+    def join(self, timeout: float | None) -> Future[Tensors]:
+        self._handle.check()
+        member = self._member_engine()
+
+        async def work() -> Tensors:
+            await member.join()
+            weights = Tensors(member.layout)
+            await member.pull_newest(weights, consistency=LINEARIZABLE)
+            return weights
+
+        return self._handle.calls.start(
+            work(), timeout, f"joining {self._handle.name!r}", lambda: member.catalogue_problem
+        )
+
+    def pull_newest(self, timeout: float | None) -> Tensors:
+        """Catch up with the other members: the next contribution is for the round of the weights that this returns."""
+        member = self._member_engine()
+        weights = Tensors(member.layout)
+        work = member.pull_newest(weights, consistency=LINEARIZABLE)  # a lagging replica would undo a round
+        self._handle.calls.result(self._handle.calls.start(work, timeout, f"pull of {self._handle.name!r}", member.why))
+        return weights
+
+    def contribute(
+        self,
+        delta: Mapping[str, Any],
+        *,
+        weight: int = 1,
+        of_round: int | None = None,
+        timeout: float | None = None,
+        buffers: Mapping[str, Any] | None = None,
+    ) -> Future[Contributed]:
+        self._handle.check()
+        if isinstance(weight, bool) or not isinstance(weight, int) or not 1 <= weight <= WEIGHT_MAX:
+            raise InvalidArgument(f"weight {weight!r}", f"expected a whole number from 1 to {WEIGHT_MAX}")
+        with self._steps.lock:
+            current = self._open_round(of_round)
+            return self._send(*prepare_round(self._handle.preparer, delta, buffers, current), weight, timeout)
+
+    def sit_out(self, timeout: float | None) -> Future[Contributed]:
+        """Take part in the round as an excluded member, after the caller has found values that are not finite."""
+        with self._steps.lock:
+            self._open_round(None)
+            return self._send(PreparedGradient(PushKind.SKIP, None, None), NO_BUFFERS, 1, timeout)
+
+    def leave(self, timeout: float | None) -> Future[None]:
+        self._handle.check()
+        member = self._member_engine()
+        if self._steps.in_flight:
+            raise FailedPrecondition(f"round {member.step} is still in flight", "wait for its future first")
+        return self._handle.calls.start(
+            member.leave(), timeout, f"leaving {self._handle.name!r}", lambda: member.catalogue_problem
+        )
+
+    def lacks_members(self) -> bool:
+        """Whether too few members are left for the next round to begin."""
+        found = self._handle.admin.describe(self._handle.name)
+        return sum(rank.held for rank in found.ranks) < found.spec.min_workers and not self._handle.engine.in_flight
+
+    def _open_round(self, expected: int | None) -> int:
+        """The round that this handle may contribute to now. Raises FailedPrecondition if there is none."""
+        member = self._member_engine()
+        if member.rank is None:
+            raise FailedPrecondition(f"this handle is no member of model {self._handle.name!r}", "join() first")
+        current = member.step
+        if self._steps.in_flight:
+            raise FailedPrecondition(f"round {current} is still in flight", "wait for its future first")
+        if expected is not None:
+            check_version("of_round", expected)
+            if expected != current:
+                why = "it is over" if expected < current else "it has not begun"
+                raise FailedPrecondition(f"no contribution to round {expected}: {why}", f"this one is {current}")
+        return current
+
+    def _send(
+        self, taken: PreparedGradient, buffers: Buffers, weight: int, timeout: float | None
+    ) -> Future[Contributed]:
+        member, current = self._member_engine(), self._handle.engine.step
+        patience_s = WAITS_SHARE * (self._handle.calls.timeout_s if timeout is None else timeout)
+
+        async def work() -> Contributed:
+            weights = Tensors(member.layout)
+            if taken.kind is not PushKind.SKIP:
+                done = await member.contribute(taken.kind, taken.gradient, weight, weights, patience_s, buffers)
+                return Contributed(weights, done.step, done.counted, done.members)
+            log.warning(
+                "%s: this worker is excluded from round %d: its values are not finite", self._handle.name, current
+            )
+            try:
+                done = await member.contribute(PushKind.EMPTY, None, 0, weights, patience_s)
+            except (InvalidArgument, FailedPrecondition):
+                if member.model.spec.non_finite is not NonFinite.SKIP:
+                    raise
+                member.check()
+                log.warning(
+                    "%s: a server runs an older version, so all members lose round %d", self._handle.name, current
+                )
+                done = await member.contribute(PushKind.SKIP, None, weight, weights, patience_s)
+            return Contributed(weights, done.step, False, done.members, excluded=True)
+
+        future = self._handle.calls.start(work(), timeout, f"round {current} of {self._handle.name!r}", member.why)
+        self._steps.pending = future
+        self._steps.report("push")
+        return future
+
+    def _member_engine(self) -> MemberEngine:
+        if not isinstance(self._handle.engine, MemberEngine):
+            raise FailedPrecondition(
+                f"model {self._handle.name!r} is trained in steps, not in rounds", "push_pull() is for it"
+            )
+        return self._handle.engine

@@ -1,0 +1,716 @@
+"""The step interface: how `Model` and the framework adapters push steps.
+
+`Steps` checks the arguments of a step and knows which step is in flight; there is at most one. A gradient is pushed
+complete with `push_pull`, or tensor by tensor through the `Handover` that `begin` returns. Both give its blocks to the
+engine (`push/engine.py`).
+
+A gradient is copied, unless it is a buffer of `Model.buffer`, which must not change until the step is done. If the
+complete gradient must be checked before its first block is sent (S10 whole-gradient-decisions), a `Handover` sends
+nothing before `finish`.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import math
+import threading
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+import numpy as np
+
+from paramserver.common.listing import listed
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import SKIPPED
+from paramserver.numerics.types import Flat
+from paramserver.wire.frames import PushKind
+from paramserver.wire.records import Record
+from paramserver.worker.api.arguments import check_version
+from paramserver.worker.api.model_creation import start_over
+from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.api.model_pull import Pulls
+from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.concurrency.within import within
+from paramserver.worker.device.arrays import on_host
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.pull.destination import Delivery, Target
+from paramserver.worker.pull.parts import Part
+from paramserver.worker.push.block_progress import BlockProgress
+from paramserver.worker.push.control import NO_CHECKSUM, Selection, StepControl
+from paramserver.worker.push.gradients import GradientPreparer, PreparedGradient
+from paramserver.worker.push.local_update import Array, ReturnedSum, mean_gradients
+from paramserver.worker.push.rounds import MemberEngine
+from paramserver.worker.tables.gradient import NO_ROWS, Payloads, Rows, checked_rates
+from paramserver.worker.transport.retry import Budget, check_timeout
+from paramserver.worker.types.param_groups import Hyperparameters, plan_of
+from paramserver.worker.types.tensors import Pushed, StagedWeights, Tensors
+
+T = TypeVar("T")
+
+log = logging.getLogger("paramserver")
+
+observers: list[Callable[[str, Steps, int], None]] = []
+"""Each receives the events of all training loops: "step" begins, a tracked loader has a "fetch", the "epoch" of that
+number begins, the loop up to that number has its "end", and "push"."""
+
+
+def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str = "step") -> str:
+    """The warning for a training that is started again after it has ended."""
+    return (
+        f"nothing to train: model {name!r} is at {unit} {step} of {until} already. "
+        f"To continue, request more {unit}s; {start_over(name, servers)}"
+    )
+
+
+class SelectedWeights(StagedWeights):
+    """An `out` that keeps the weights from step to step, so that a step transfers only what `selection` names."""
+
+    __slots__ = ("selection",)
+
+    def __init__(self, layout: Layout, values: Flat) -> None:
+        super().__init__(layout, values)
+        self.selection = Selection()
+
+
+@dataclass(slots=True)
+class WorkerSteps:
+    """The progress of an optimizer that runs on the workers. The model on the servers follows it."""
+
+    step: int
+    settle: Callable[[int | None], None]
+    """Waits for the upload in flight."""
+    grad_norm: float | None = None
+    skipped: bool = False
+
+
+class Steps:
+    """The steps of one handle. The public methods of `Model` document the arguments and errors."""
+
+    def __init__(self, handle: Handle, pulls: Pulls) -> None:
+        self._handle = handle
+        self._pulls = pulls
+        self.lock = threading.Lock()
+        self.pending: Future[Any] | None = None
+        """The future of the step or contribution that was pushed last."""
+        self.pushed = 0
+        """One more than the last step that was submitted."""
+        self.between_steps: Callable[[], None] | None = None
+        """Called by `until` before it yields a step, and before it ends."""
+        self.when_finished: Callable[[], None] | None = None
+        """Called if a loop has no step left when it begins. It may raise."""
+        self.on_worker: WorkerSteps | None = None
+        self._handover: Handover | None = None
+        """The step that was begun and is not finished yet."""
+        self._given: Tensors | None = None
+        self._selected: Codec | None = None
+        self._delivery: Delivery | None = None
+        """How the weights after the step in flight get into the caller's `out`."""
+
+    # --- the state of the handle
+
+    @property
+    def layout(self) -> Layout:
+        return self._handle.engine.layout
+
+    @property
+    def description(self) -> Description:
+        """The model as it was when this handle opened it."""
+        return self._handle.engine.model
+
+    @property
+    def preparer(self) -> GradientPreparer:
+        """Knows which tensors are frozen, and whether blocks may be sent before the gradient is complete."""
+        return self._handle.preparer
+
+    @property
+    def closed(self) -> bool:
+        return self._handle.closed
+
+    @property
+    def step(self) -> int:
+        self._handle.calls.check_process()
+        return self._handle.engine.step if self.on_worker is None else self.on_worker.step
+
+    @property
+    def grad_norm(self) -> float | None:
+        if self.on_worker is not None:
+            return self.on_worker.grad_norm
+        norm = self._handle.engine.norm
+        if self._handle.plan.max_grad_norm is None or not self.pushed:
+            return None
+        return norm if norm >= 0 else math.nan
+
+    @property
+    def skipped(self) -> bool:
+        return self._handle.engine.norm == SKIPPED if self.on_worker is None else self.on_worker.skipped
+
+    @property
+    def identical(self) -> bool:
+        """Whether all ranks sent the same gradient in the last step."""
+        return self._handle.engine.identical
+
+    @property
+    def can_hold(self) -> bool:
+        """Whether the next step may be begun with `hold=True`."""
+        return self._handle.preparer.piecewise and self._handle.engine.can_hold
+
+    @property
+    def in_flight(self) -> bool:
+        """Whether a step was pushed and is not done. A step stays in flight after its future has timed out."""
+        if self._handover is not None:
+            return True
+        return self.pending is not None and (not self.pending._job.done() or self._handle.engine.in_flight)
+
+    def check(self) -> None:
+        """Raises Closed, Forked."""
+        self._handle.check()
+
+    def check_idle(self) -> None:
+        """Raises FailedPrecondition if a step is open or in flight."""
+        if self._handover is not None:
+            raise FailedPrecondition(f"step {self.step} was begun but not finished", "finish() it first")
+        if self.in_flight:
+            raise FailedPrecondition(f"step {self.step} is still in flight", "wait() for it first")
+
+    def settle(self, version: int | None = None) -> None:
+        """Called before the script reads the model from the servers, possibly a certain version."""
+        if self.on_worker is not None:
+            self.on_worker.settle(version)
+
+    def warn_finished(self, until: int, unit: str) -> None:
+        if self.when_finished is not None:
+            self.when_finished()
+        log.warning("%s", finished(self._handle.name, self.step, until, self._handle.engine.servers, unit))
+
+    def until(self, until: int, unit: str) -> Iterator[int]:
+        if self.step >= until:
+            self.warn_finished(until, unit)
+        while True:
+            if self.between_steps is not None:
+                self.between_steps()
+            if (step := self.step) >= until:
+                self.report("end", until)
+                self.settle()
+                return
+            self.report("step")
+            yield step
+
+    def report(self, event: str, number: int = 0) -> None:
+        for observer in observers:
+            observer(event, self, number)
+
+    # --- pushing
+
+    def push_pull(
+        self,
+        gradients: Mapping[str, Any] | None = None,
+        *,
+        step: int | None = None,
+        partial: bool = False,
+        timeout: float | None = None,
+        out: Mapping[str, Any] | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+        table_rates: Mapping[str, float] | None = None,
+    ) -> Future[Tensors]:
+        def prepare(current: int) -> PreparedGradient:
+            return self._prepare(gradients, rows, partial, current)
+
+        return self._push_pull(prepare, step, timeout, out, hyperparameters, buffers, table_rates)
+
+    def push_pull_without_gradient(
+        self,
+        kind: PushKind,
+        timeout: float | None,
+        out: Mapping[str, Any] | None,
+        hyperparameters: Hyperparameters | None,
+        buffers: Mapping[str, Any] | None,
+        table_rates: Mapping[str, float] | None = None,
+    ) -> Future[Tensors]:
+        """`kind`: SKIP skips the step on all ranks; with EMPTY only the other ranks contribute."""
+        nothing = PreparedGradient(kind, None, self._handle.preparer.trained)
+        return self._push_pull(lambda _: nothing, None, timeout, out, hyperparameters, buffers, table_rates)
+
+    def _push_pull(
+        self,
+        prepare: Callable[[int], PreparedGradient],
+        step: int | None,
+        timeout: float | None,
+        out: Mapping[str, Any] | None,
+        hyperparameters: Hyperparameters | None,
+        buffers: Mapping[str, Any] | None,
+        table_rates: Mapping[str, float] | None = None,
+    ) -> Future[Tensors]:
+        self._handle.check()
+        with self.lock:
+            current = self._ready(step)
+            if step is not None and step != current:
+                raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {current}")
+            budget = self._step_budget(timeout)
+            target, delivery = self._pulls.target(out, None)
+            control, given = self._control(hyperparameters, table_rates, out), self._handle.preparer.buffers(buffers)
+            taken = prepare(current)
+            if isinstance(out, Tensors) and out.flat is taken.gradient:
+                raise InvalidArgument("out is the gradient's own buffer", "pass another one")
+            begin = self._submitted(current, taken, target, control, given)
+            self._delivery = delivery
+            self.pending = future = self._future(self._weights(budget, begin), budget)
+            return future
+
+    def push(
+        self,
+        gradients: Mapping[str, Any] | None = None,
+        *,
+        step: int | None = None,
+        partial: bool = False,
+        timeout: float | None = None,
+        hyperparameters: Hyperparameters | None = None,
+        buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+        table_rates: Mapping[str, float] | None = None,
+    ) -> Future[Pushed]:
+        self._handle.check()
+        with self.lock:
+            current = self._ready(step)
+            if step is not None and step < current:
+                done = Pushed(step=step, version=current, duplicates=self._handle.engine.blocks, duplicate=True)
+                return self._handle.calls.start(_value(done), timeout, f"step {step} of {self._handle.name!r}")
+            if step is not None and step != current:
+                raise FailedPrecondition(f"step {step} cannot be pushed: too far ahead", f"the next step is {current}")
+            budget = self._step_budget(timeout)
+            control, given = self._control(hyperparameters, table_rates), self._handle.preparer.buffers(buffers)
+            taken = self._prepare(gradients, rows, partial, current)
+            engine, begin = self._handle.engine, self._submitted(current, taken, None, control, given)
+
+            async def work() -> Pushed:
+                begin()
+                with engine.awaited.watching():
+                    flight = await engine.wait(budget)
+                return Pushed(
+                    step=current,
+                    version=flight.version,
+                    duplicates=flight.duplicates,
+                    duplicate=flight.duplicates == engine.blocks,
+                )
+
+            self._delivery = None
+            self.pending = future = self._future(work(), budget)
+            return future
+
+    def begin(
+        self,
+        step: int | None,
+        out: Mapping[str, Any] | None,
+        hyperparameters: Hyperparameters | None = None,
+        table_rates: Mapping[str, float] | None = None,
+        *,
+        hold: bool = False,
+    ) -> Future[Handover]:
+        """`hold`: nothing is applied before `finish`, and until then `withdraw` takes the step back."""
+        self._handle.check()
+        with self.lock:
+            current = self._ready(step)
+            if step is not None and step != current:
+                raise FailedPrecondition(f"step {step} cannot be begun", f"the next step is {current}")
+            if self._handle.preparer.accumulated:
+                raise InvalidArgument(
+                    f"begin() was called while {self._handle.preparer.accumulated} gradients are accumulated",
+                    "push_pull() pushes their sum, discard() drops it",
+                )
+            target, delivery = self._pulls.target(out, None)
+            if self._given is None:
+                self._given = Tensors(self.layout)
+            if out is self._given:
+                raise InvalidArgument("out is the gradient's own buffer", "pass another one")
+            control = self._control(hyperparameters, table_rates, out, hold=hold and self._handle.preparer.piecewise)
+            opened = Handover(self._handle, self, self._given, control, target)
+
+            async def work() -> Handover:
+                if opened.streamed:
+                    opened._begin()
+                self._handover = opened
+                return opened
+
+            self._delivery = delivery
+            self.pending = future = self._handle.calls.start(work(), None, f"step {current} of {self._handle.name!r}")
+            return future
+
+    def _finish(self, opened: Handover, timeout: float | None) -> Future[Tensors]:
+        budget = self._step_budget(timeout)
+        with self.lock:
+            self._handover, begin = None, None
+            if opened.streamed:
+                self.pushed = opened.step + 1
+                rows = opened._rows.payloads(self.description)
+                self._handle.calls.thread.call_soon(
+                    functools.partial(opened._end, rows)
+                )  # also if the future is cancelled at once
+            else:
+                taken = self._handle.preparer.prepare(
+                    opened._arrays(), partial=bool(opened.missing), step=opened.step, rows=opened._rows
+                )
+                begin = self._submitted(opened.step, taken, opened._target, opened._control, opened._buffer_values)
+            self.pending = future = self._future(self._weights(budget, begin), budget)
+            return future
+
+    def mean_gradients(self, opened: Handover, timeout: float | None) -> Iterator[tuple[str, Array]]:
+        """Send the rest of a held step, to which no tensor may be put afterwards, and wait for the returned sums.
+        Yields what `local_update.mean_gradients` yields."""
+        handle, what = self._handle, f"the gradients of step {opened.step} of {self._handle.name!r}"
+        with opened._lock:
+            opened._close_missing()
+
+        async def work() -> dict[int, ReturnedSum]:
+            opened._hand_over_trained()
+            return await handle.engine.returned_sums()
+
+        return mean_gradients(self.layout, self.result(handle.calls.start(work(), timeout, what, handle.engine.why)))
+
+    def withdraw(self, timeout: float | None) -> None:
+        """Take back a step that was begun with a hold and is not finished."""
+        what = f"withdrawing step {self._handle.engine.step} of {self._handle.name!r}"
+        self._handle.calls.result(
+            self._handle.calls.start(self._handle.engine.withdraw(), timeout, what, self._handle.engine.why)
+        )
+        self._handover = None
+
+    def resume(self, timeout: float | None) -> Future[Tensors]:
+        self._handle.check()
+        budget = self._step_budget(timeout)
+        with self.lock:
+            if self._handover is not None:
+                raise FailedPrecondition(f"step {self._handover.step} was begun but not finished", "finish() it first")
+            if self.pending is None:
+                raise FailedPrecondition("no step was pushed", "push_pull() first")
+            self.pending = future = self._future(self._weights(budget), budget)
+            return future
+
+    def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
+        self._handle.check()
+        with self.lock:
+            if self.in_flight:
+                raise FailedPrecondition(f"step {self._handle.engine.step} is still in flight", "wait() for it first")
+            self._handle.preparer.accumulate(gradients, weight)
+            return self._handle.preparer.accumulated
+
+    def select(self, codec: Codec | None) -> None:
+        """Prepare for steps whose `out` is a `SelectedWeights`. They receive weights in `codec`; None uses the
+        handle's. Pull the weights between this call and the next step."""
+        engine = self._handle.engine
+        self._selected = codec or engine.weights_codec
+        self.result(self._handle.calls.start(engine.select(self._selected), None, "selecting blocks"))
+
+    def result(self, future: Future[T]) -> T:
+        """Wait for a call. Unlike `Future.result`, an interruption ends the call."""
+        return self._handle.calls.result(future)
+
+    # --- resuming after a restart
+
+    def seek(self, step: int) -> None:
+        """Make `step` the next one. If all blocks have just had it, pushing it only fetches its result."""
+        self._handle.engine.step = step
+
+    def announce(self, tracked: str) -> None:
+        """Name the tracked objects in every step, so that ranks that track others are rejected."""
+        self._handle.plan = replace(self._handle.plan, tracked=tracked)
+
+    def get_record(self, step: int, key: str, rank: int, timeout: float | None) -> tuple[Record | None, list[Record]]:
+        """The newest record of that key and rank up to `step`. With an empty key, also the same of every key and rank,
+        without values."""
+        values = self._handle.engine.values
+        return self.result(self._handle.calls.start(values.get(step, key, rank), timeout, f"{key} state", values.why))
+
+    def put_record(self, key: str, value: bytes, timeout: float | None) -> Future[None]:
+        """Store a record of this rank for the current step."""
+        engine = self._handle.engine
+        work = engine.values.put(engine.lease, Record(key, engine.rank or 0, self.step, value))
+        return self._handle.calls.start(
+            work, timeout, f"{key} state of step {self.step} of {self._handle.name!r}", engine.values.why
+        )
+
+    def replace_model(self, checkpoint: Checkpoint, timeout: float | None) -> Description:
+        """Load a checkpoint as a new generation of the model. Every rank must then call `reopen`."""
+        return self.result(self._handle.admin._start_replace(checkpoint, timeout))
+
+    def reopen(self, described: Description, timeout: float | None) -> None:
+        """Continue with the same rank in the generation that has replaced this handle's."""
+        self._handle.reopen(described, timeout)
+        if self._selected is not None:
+            self.select(self._selected)
+        self.pending = self._handover = None
+        self.pushed = 0
+
+    # --- parts
+
+    def _prepare(
+        self, gradients: Mapping[str, Any] | None, rows: Rows | None, partial: bool, step: int
+    ) -> PreparedGradient:
+        summed = self._handle.preparer.rows(rows, partial=partial, step=step)
+        return self._handle.preparer.prepare(gradients, partial=partial, step=step, rows=summed)
+
+    def _control(
+        self,
+        hyperparameters: Hyperparameters | None,
+        table_rates: Mapping[str, float] | None = None,
+        out: Mapping[str, Any] | None = None,
+        *,
+        hold: bool = False,
+    ) -> StepControl:
+        """Raises InvalidArgument."""
+        engine, plan = self._handle.engine, self._handle.plan
+        if table_rates is not None:
+            plan = replace(plan, table_rates=checked_rates(engine.model.spec, table_rates))
+        control = StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
+        if isinstance(out, SelectedWeights):
+            control.selection = out.selection
+        elif engine.step_codec is not engine.weights_codec:  # this caller expects weights that are not rounded
+            control.selection.kept = dict.fromkeys(range(engine.layout.blocks), NO_CHECKSUM)
+        return control
+
+    def _submitted(
+        self,
+        step: int,
+        taken: PreparedGradient,
+        target: Target | None,
+        control: StepControl,
+        buffers: tuple[set[int], Flat | None],
+    ) -> Callable[[], object]:
+        """The function that begins a step whose gradient is complete. It must be called on the event loop."""
+        engine, empty = self._handle.engine, self._empty(taken.part)
+        absent = () if taken.part is None else taken.part.others - buffers[0]
+        control.submit(absent, buffers[1], taken.rows.payloads(engine.model))
+        self.pushed = step + 1
+        return lambda: engine.begin(step, taken.kind, taken.gradient, target, empty, control=control)
+
+    def _step_budget(self, timeout: float | None) -> Budget:
+        return Budget(
+            self._handle.calls.timeout_s if timeout is None else timeout,
+            f"step {self._handle.engine.step} of {self._handle.name!r}",
+        )
+
+    def _ready(self, step: int | None) -> int:
+        """The step that may be pushed now. Raises FailedPrecondition if none may."""
+        current = self._handle.engine.step
+        if step is not None:
+            check_version("step", step)
+        self.check_idle()
+        if isinstance(self._handle.engine, MemberEngine):
+            raise FailedPrecondition(
+                f"model {self._handle.name!r} is trained in rounds, not in steps", "use contribute()"
+            )
+        if self._handle.engine.rank is None:
+            raise FailedPrecondition(f"model {self._handle.name!r} was opened without a rank", "open it with rank=...")
+        return current
+
+    async def _weights(self, budget: Budget, begin: Callable[[], object] | None = None) -> Tensors:
+        """Begin the step if necessary, wait until it is done, and return the weights after it."""
+        if begin is not None:
+            begin()
+        with self._handle.engine.awaited.watching():
+            flight = await self._handle.engine.wait(budget)
+        weights: Any = flight.tensors
+        if weights is None:
+            weights = Tensors(self._handle.engine.layout)
+            await within(budget, self._handle.engine.pull_after(flight, weights), self._handle.engine.why)
+        return weights if self._delivery is None else await self._delivery.of(weights)
+
+    def _empty(self, part: Part | None) -> Collection[int]:
+        return () if part is None else frozenset(range(self._handle.engine.layout.blocks)) - part.blocks
+
+    def _future(self, work: Coroutine[Any, Any, T], budget: Budget) -> Future[T]:
+        self.report("push")
+        return self._handle.calls.start_step(
+            work, budget, f"step {self._handle.engine.step} of {self._handle.name!r}", self._handle.engine.why
+        )
+
+
+class Handover:
+    """An open step that takes gradients tensor by tensor, as returned by `Model.begin`. It is thread-safe.
+
+    Examples:
+        ```python
+        step = model.begin()
+        for name, gradient in backward_pass():
+            step.put(name, gradient)
+        weights = step.finish().result()
+        ```
+    """
+
+    def __init__(self, handle: Handle, steps: Steps, buffer: Tensors, control: StepControl, target: Target) -> None:
+        preparer, layout = handle.preparer, handle.engine.layout
+        self.step = handle.engine.step
+        """The step that is pushed."""
+        self.buffer = buffer
+        """A float32 array of each tensor's shape, by name. `put(name)` submits what you wrote here."""
+        self.streamed = preparer.piecewise
+        """Whether each block is sent as soon as it is complete; otherwise all are sent when `finish` is called."""
+        self._handle = handle
+        self._steps = steps
+        self._engine = handle.engine
+        self._preparer = preparer
+        self._target = target
+        self._control = control
+        self._buffer_values: tuple[set[int], Flat | None] = set(), None
+        self._rows = NO_ROWS
+        self._pieces = BlockProgress(layout)
+        self._places = {tensor.name: layout.tensor_slice(at) for at, tensor in enumerate(layout.spec.tensors)}
+        self._missing = dict.fromkeys(self._places)
+        self._lock = threading.Lock()
+        self._finished = False
+        for name in preparer.frozen:
+            del self._missing[name]
+        # The blocks of buffers stay open until `finish`, which is given their values.
+        frozen = [self._places[name] for name in preparer.frozen if self._places[name].start < layout.trained_elements]
+        self._ready = {block for place in frozen for block in self._pieces.add(place, zeros=True)}
+        self._empty = set(self._ready)  # so far only blocks in which every tensor is frozen
+        for place in frozen:
+            buffer.flat[place] = 0
+
+    @property
+    def missing(self) -> tuple[str, ...]:
+        """The tensors that have not been put yet, in the model's order."""
+        return tuple(self._missing)
+
+    def put(self, name: str, gradient: Any = None) -> None:
+        """Submit one tensor's final gradient. A block is sent as soon as all its tensors have been put.
+
+        Args:
+            name: The tensor's name.
+            gradient: A float array of the tensor's shape (NumPy, CuPy or DLPack), which is copied. If None,
+                `buffer[name]` is used without a copy.
+
+        Raises:
+            InvalidArgument: The tensor is unknown or frozen, or the array has the wrong shape or type.
+            NonFinite: The model's policy rejects the values. You can put this tensor again.
+            FailedPrecondition: The tensor was already put, or the step is finished.
+        """
+        self._handle.check()
+        with self._lock:
+            self._check(name)
+            if gradient is not None:
+                self._copy(name, gradient)
+            place = self._places[name]
+            if self.streamed:
+                self._preparer.check_tensor(self.buffer.flat, place, self.step)
+            del self._missing[name]
+            whole = self._pieces.add(place)
+            if whole and self.streamed:
+                self._handle.calls.thread.call_soon(functools.partial(self._engine.hand_over, whole))
+
+    def finish(
+        self,
+        *,
+        partial: bool = False,
+        timeout: float | None = None,
+        buffers: Mapping[str, Any] | None = None,
+        rows: Rows | None = None,
+    ) -> Future[Tensors]:
+        """Finish the step.
+
+        Args:
+            partial: Allow missing tensors, as in `Model.push_pull`.
+            timeout: Seconds, as in `Model.push_pull`.
+            buffers: New values of buffers, as in `Model.push_pull`.
+            rows: The keys and gradients of each table, as in `Model.push_pull`.
+
+        Returns:
+            A future of the weights after the step, like the future of `Model.push_pull`.
+
+        Raises:
+            InvalidArgument: A tensor is missing or an argument is invalid. The step stays open.
+            NonFinite: A check of the complete gradient failed. Nothing was sent, so begin the step again.
+            NormTooLarge: The norm exceeds `reject_norm`. Nothing was sent, so begin the step again.
+            FailedPrecondition: The step is already finished.
+        """
+        self._handle.check()
+        with self._lock:
+            if self._finished:
+                raise FailedPrecondition(f"step {self.step} was finished before", "begin() another one")
+            if self._missing and not partial:
+                named = listed(f"tensor {name!r}: expected a gradient, received nothing" for name in self._missing)
+                raise InvalidArgument(named, "put() it, or finish(partial=True), which counts it as zeros")
+            self._rows = self._preparer.rows(rows, partial=partial, step=self.step)
+            if len(self._missing) == len(self._places) - len(self._preparer.frozen) and not self._rows.batches:
+                raise InvalidArgument("no tensor was put", "expected at least one")
+            if timeout is not None:
+                check_timeout(timeout, f"step {self.step}")
+            self._buffer_values = self._preparer.buffers(buffers)
+            self._close_missing()
+            self._finished = True
+            return self._steps._finish(self, timeout)
+
+    def _close_missing(self) -> None:
+        self._empty.update(self._pieces.empty)
+        for name in self._missing:
+            self._clear(self._places[name])
+
+    def _clear(self, place: slice) -> None:
+        """Zero a missing tensor in the blocks that it shares with others. Its remaining blocks are not sent."""
+        layout = self._engine.layout
+        blocks = layout.blocks_of(place)
+        for block in {blocks[0], blocks[-1]} - self._empty:
+            bounds = layout.block_slice(block)
+            self.buffer.flat[max(place.start, bounds.start) : min(place.stop, bounds.stop)] = 0
+
+    def _arrays(self) -> Mapping[str, Any]:
+        """The tensors that were put, as `push_pull` takes them."""
+        if not self._missing and not self._preparer.frozen:
+            return self.buffer
+        return {
+            name: array
+            for name, array in self.buffer.items()
+            if name not in self._missing and name not in self._preparer.frozen
+        }
+
+    # --- on the client's event loop
+
+    def _begin(self) -> None:
+        self._control.leave_out(self._positions(self._preparer.frozen))
+        self._engine.begin(
+            self.step, PushKind.GRADIENT, self.buffer.flat, self._target, self._empty, self._ready, self._control
+        )
+
+    def _positions(self, names: Collection[str]) -> set[int]:
+        return {at for at, name in enumerate(self._places) if name in names} if names else set()
+
+    def _hand_over_trained(self) -> None:
+        self._control.leave_out(self._positions(self._preparer.frozen) | self._positions(self._missing))
+        self._engine.hand_over([block for block in self._pieces.open if block < self._engine.layout.trained_blocks])
+
+    def _end(self, rows: Sequence[Payloads] = ()) -> None:
+        given, values = self._buffer_values
+        absent = (self._positions(self._preparer.frozen) | self._positions(self._missing)) - given
+        self._control.submit(absent, values, rows)
+        self._engine.hand_over(self._pieces.open)
+
+    def _check(self, name: str) -> None:
+        if self._finished:
+            raise FailedPrecondition(f"tensor {name!r}: step {self.step} is finished", "begin() another one")
+        if name in self._missing:
+            return
+        if name not in self._places:
+            raise InvalidArgument(f"tensor {name!r}: expected one of the model, received an unknown one")
+        if name in self._preparer.frozen:
+            raise InvalidArgument(f"tensor {name!r}: expected no gradient, because it is frozen")
+        raise FailedPrecondition(
+            f"tensor {name!r} was put before in step {self.step}", "sum the gradients first, and put each tensor once"
+        )
+
+    def _copy(self, name: str, gradient: Any) -> None:
+        array, view = np.asarray(on_host({name: gradient})[name]), self.buffer[name]
+        if array.shape != view.shape:
+            raise InvalidArgument(f"tensor {name!r}: expected shape {view.shape}, received shape {array.shape}")
+        if array.dtype.kind != "f":
+            raise InvalidArgument(f"tensor {name!r}: expected floats, received {array.dtype}")
+        with np.errstate(all="ignore"):  # what float32 cannot hold is infinite, which is judged as such
+            np.copyto(view, array, casting="same_kind")
+
+
+async def _value(value: T) -> T:
+    return value

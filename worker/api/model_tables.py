@@ -1,0 +1,226 @@
+"""`Model.tables`: the handles through which training code and readers look up rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, TypeVar
+
+import numpy as np
+
+from paramserver.numerics.tables.keys import HASH, Distinct
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.worker.api.arguments import check_version
+from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.concurrency.user_threads import apart
+from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.pull.puller import Want
+from paramserver.worker.tables.arrays import check_names, keys_of, like
+from paramserver.worker.tables.lookup import Found
+from paramserver.worker.tables.recent_keys import distinct_again
+from paramserver.worker.types.consistency import ANY, Consistency
+
+T = TypeVar("T")
+
+
+class TableRows(dict[str, Any]):
+    """The result of `Tables.lookup`: an array of shape `keys.shape + (dim,)` for each requested table, by name."""
+
+    __slots__ = ("age_ms", "version")
+
+    def __init__(self, rows: Mapping[str, Any], version: int, age_ms: int = 0) -> None:
+        super().__init__(rows)
+        self.version = version
+        """The number of steps that all of these rows have had. In asynchronous training it is a minimum."""
+        self.age_ms = age_ms
+        """After a lookup with `consistency`, the maximum age of the rows when they were read, in milliseconds."""
+
+
+class Table:
+    """One embedding table of a model, as in `model.tables["ids"]`."""
+
+    def __init__(self, tables: Tables, spec: TableSpec) -> None:
+        self._tables = tables
+        self.spec = spec
+        """The table's row width, optimizer and limits."""
+        self.name = spec.name
+        """The table's name."""
+
+    def lookup(
+        self,
+        keys: Any,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        timeout: float | None = None,
+    ) -> Any:
+        """Read the rows of some keys, all at one version.
+
+        A key without a row gets its initial value, and the lookup does not create the row. By default, a handle with a
+        rank reads the version for its next step, after waiting for a step in flight. A handle without a rank reads the
+        newest version, or possibly an older one without a quorum. In asynchronous training, rows are read as they are
+        now, and `version` is rejected.
+
+        Args:
+            keys: Integers of any shape, with repeats: a list, or a NumPy, CuPy or PyTorch array.
+            version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions. It
+                excludes `min_version` and `consistency`.
+            min_version: Read at least this version.
+            consistency: `LINEARIZABLE` or `bounded(age_ms)`, as in `Model.pull`.
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            A float32 array of shape `keys.shape + (dim,)`. For CuPy or PyTorch keys, it is an array of that library on
+            the same device. Otherwise it is a NumPy array.
+
+        Raises:
+            InvalidArgument: The keys are not integers, or another argument is invalid.
+            Gone: The servers no longer keep the version.
+            DeadlineExceeded: The call timed out.
+        """
+        options: dict[str, Any] = {"version": version, "min_version": min_version, "consistency": consistency}
+        return self._tables.lookup({self.name: keys}, timeout=timeout, **options)[self.name]
+
+    def lookup_later(
+        self,
+        keys: Any,
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        timeout: float | None = None,
+    ) -> Future[Any]:
+        """Start a `lookup` in the background. After `push_pull`, this prefetches the rows of the next step.
+
+        Returns:
+            A future of the result of `lookup`.
+
+        Raises:
+            InvalidArgument: An argument is invalid. The future raises the other errors of `lookup`.
+        """
+        want = _want(version, min_version, consistency)
+        return self._tables._later({self.name: keys}, want, timeout, lambda rows: rows[self.name])
+
+
+class Tables(Mapping[str, Table]):
+    """The embedding tables of a model by name, as in `model.tables`. An unknown name raises `KeyError`.
+
+    Examples:
+        ```python
+        rows = model.tables["users"].lookup(users)
+        both = model.tables.lookup({"users": users, "items": items})
+        ```
+    """
+
+    def __init__(self, model: Handle) -> None:
+        self._model = model
+        self._specs = model.engine.model.spec.tables
+
+    def __getitem__(self, name: str) -> Table:
+        for spec in self._specs:
+            if spec.name == name:
+                return Table(self, spec)
+        raise KeyError(f"model {self._model.name!r} has no table {name!r}; its tables are {list(self)}")
+
+    def __iter__(self) -> Iterator[str]:
+        return (spec.name for spec in self._specs)
+
+    def __len__(self) -> int:
+        return len(self._specs)
+
+    def lookup(
+        self,
+        keys: Mapping[str, Any],
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        timeout: float | None = None,
+    ) -> TableRows:
+        """Read rows of several tables at one version, with one request per group.
+
+        `keys` maps table names to their keys, and `timeout` is in seconds. Otherwise it takes the same arguments and
+        raises the same errors as [`Table.lookup`][paramserver.Table.lookup].
+        """
+        call = _Lookup(self._model, keys, _want(version, min_version, consistency))
+        calls = self._model.calls
+        return call.expanded(calls.result(calls.start(call.read(), timeout, call.what, self._model.engine.why)))
+
+    def lookup_later(
+        self,
+        keys: Mapping[str, Any],
+        *,
+        version: int | None = None,
+        min_version: int | None = None,
+        consistency: Consistency | None = None,
+        timeout: float | None = None,
+    ) -> Future[TableRows]:
+        """Start a `lookup` in the background.
+
+        Returns:
+            A future of the result of `lookup`.
+
+        Raises:
+            InvalidArgument: An argument is invalid. The future raises the other errors of `lookup`.
+        """
+        return self._later(keys, _want(version, min_version, consistency), timeout, lambda rows: rows)
+
+    def _later(
+        self, keys: Mapping[str, Any], want: Want | None, timeout: float | None, pick: Callable[[TableRows], T]
+    ) -> Future[T]:
+        call = _Lookup(self._model, keys, want)
+
+        async def work() -> T:
+            found = await call.read()
+            return pick(await apart(lambda: call.expanded(found)))
+
+        return self._model.calls.start(work(), timeout, call.what, self._model.engine.why)
+
+
+class _Lookup:
+    """One call. The keys are checked and copied on the caller's thread. `want` None: the default version."""
+
+    def __init__(self, model: Handle, keys: Mapping[str, Any], want: Want | None) -> None:
+        model.check()
+        self._engine, self._want = model.engine, want
+        tables = self._engine.model.spec.tables
+        check_names("keys", keys, tables)
+        if not keys:
+            raise InvalidArgument("keys: no table", "expected the keys of at least one table")
+        self.what = f"lookup in {model.name!r}"
+        self._hashes = [np.empty(0, HASH)] * len(tables)
+        self._asked: dict[str, tuple[int, Any, Distinct, tuple[int, ...]]] = {}
+        positions = {table.name: position for position, table in enumerate(tables)}
+        for name, given in keys.items():
+            position, table = positions[name], tables[positions[name]]
+            if isinstance(given, Distinct):
+                found, shape = given, ()
+            else:
+                array = keys_of(table, given)
+                found, shape = distinct_again(table, array), (*array.shape, table.dim)
+            self._hashes[position], self._asked[name] = found.hashes, (position, given, found, shape)
+
+    async def read(self) -> Found:
+        return await self._engine.read_rows(self._hashes, self._want)
+
+    def expanded(self, found: Found) -> TableRows:
+        """Keys that were given as `Distinct` get one row per distinct key."""
+        rows = {
+            name: like(given, keys.expand(found.rows[at]).reshape(shape)) if shape else found.rows[at]
+            for name, (at, given, keys, shape) in self._asked.items()
+        }
+        return TableRows(rows, found.version, found.age_ms)
+
+
+def _want(version: int | None, min_version: int | None, consistency: Consistency | None) -> Want | None:
+    for field, value in (("version", version), ("min_version", min_version)):
+        if value is not None:
+            check_version(field, value)
+    if consistency is not None and not isinstance(consistency, Consistency):
+        raise InvalidArgument(f"consistency {consistency!r}", "expected LINEARIZABLE or bounded(age_ms)")
+    if min_version is None and consistency is None:
+        return None if version is None else Want(version)
+    if version is not None:
+        raise InvalidArgument(f"both version and {'consistency' if min_version is None else 'min_version'}", "pass one")
+    return Want(None, min_version or 0, consistency or ANY)

@@ -1,0 +1,1 @@
+"""The data readers, networks and training loop of `paramserver worker`."""

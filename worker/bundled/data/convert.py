@@ -1,0 +1,187 @@
+"""Converts what the CSV, .npz and image readers found into a `Dataset` of 8-bit grayscale images with numeric labels.
+
+Every decision that the files leave open (pixel range, class numbers, held-out images) is a function of their contents,
+so all ranks make the same one. Each decision is noted in the data set's name, which the worker prints.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.worker.bundled.data.checks import CLASSES_MAX, PIXEL_MAX, OnBadRows, bad_rows_at, checked
+from paramserver.worker.bundled.data.dataset import BadRows, Dataset, Images
+from paramserver.worker.bundled.data.digits import split_order
+from paramserver.worker.errors import InvalidArgument
+
+HELD_OUT_EVERY = 5
+"""Without labelled test data, one image in this many is held out."""
+_VALUES_AT_ONCE = 1 << 15
+_USUAL_RANGES = ((0.0, 1.0), (0.0, 255.0))
+_USUAL_SHARE = 0.9
+"""A usual range applies if this share of the images fits it. The other images are bad rows."""
+_LUMA = (0.299, 0.587, 0.114)
+"""ITU-R BT.601, as in Pillow's mode L."""
+
+Array = npt.NDArray[Any]
+Range = tuple[float, float]
+
+
+@dataclass(slots=True)
+class Rows:
+    """Labelled images as a file stores them."""
+
+    file: str
+    blocks: list[Array]
+    """Consecutive images of any numeric dtype: [n, height, width], or [n, height, width, 3] for RGB."""
+    labels: Array
+    """Numbers or text, one per image."""
+    places: Sequence[int | str]
+    """What a message calls each image."""
+    eight_bit: bool = False
+    """The format defines the pixel range as 0 to 255."""
+    named: bool = False
+    """The labels are class names, even if they look like numbers."""
+    bad: list[BadRows] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+
+def number(text: str) -> float:
+    """The value of `text`, with a decimal point or comma, or NaN if it is not a number."""
+    try:
+        return math.nan if "_" in text else float(text.replace(",", "."))
+    except ValueError:
+        return math.nan
+
+
+def assemble(name: str, parts: list[Rows], *, classes: int, bad_rows: OnBadRows) -> Dataset:
+    """Builds a data set from training rows and, if `parts` has a second item, held-out rows.
+
+    Class names replace `classes` by their count. Raises InvalidArgument.
+    """
+    notes = [note for part in parts for note in part.notes]
+    bad = [one for part in parts for one in part.bad]
+    for part in parts:
+        if not part.blocks:
+            why = "".join(f"; {one}" for one in part.bad)
+            raise InvalidArgument(f"data {name}: {part.file} has no valid image{why}", "check the file's contents")
+    if any(part.blocks[0].ndim == 4 for part in parts):
+        notes.append("color converted to grayscale")
+    names = _class_names(name, parts[0])
+    if names:
+        classes = len(names)
+        notes.append("classes " + ", ".join(f"{label}={one}" for label, one in enumerate(names)))
+    extremes = [_extremes(part) for part in parts]
+    low, high = _pixel_range(name, parts, extremes)
+    if (low, high) != (0, PIXEL_MAX):
+        notes.append(f"pixel range {low:g} to {high:g}")
+    found = []
+    for part, (least, most) in zip(parts, extremes, strict=True):
+        labels = _numbered(part.labels, names)
+        known = (labels >= 0) & (labels < classes) & (labels == np.floor(labels))
+        in_range = (least >= low) & (most <= high)
+        unknown = "whose label is not a training class" if names else f"with a label outside 0 to {classes - 1}"
+        for good, why in ((known, unknown), (in_range, f"with a pixel outside {low:g} to {high:g}")):
+            bad += bad_rows_at(part.file, [part.places[row] for row in np.flatnonzero(~good).tolist()], why)
+        keep = known & in_range
+        found.append(Images(_as_bytes(part, keep, low, high), labels[keep].astype(np.int64)))
+        part.blocks.clear()  # frees the source before the next copy
+    if len(found) == 1:
+        found = _split(found.pop())
+        notes.append(f"no labelled test data, so 1 in {HELD_OUT_EVERY} images is held out")
+    data = checked(name, found[0], found[1], bad, classes=classes, bad_rows=bad_rows)
+    noted = f"{name} ({'; '.join(dict.fromkeys(notes))})" if notes else name
+    return replace(data, name=noted, source_range=(low, high))
+
+
+def _split(images: Images) -> list[Images]:
+    order = split_order(len(images))
+    count = -(-len(images) // HELD_OUT_EVERY)
+    return [Images(images.pixels[some], images.labels[some]) for some in (order[count:], order[:count])]
+
+
+def _class_names(name: str, part: Rows) -> list[str]:
+    """The sorted class names if most labels are words, otherwise nothing."""
+    labels = part.labels
+    if labels.dtype.kind != "U":
+        return []
+    values, counts = np.unique(labels, return_counts=True)
+    words = sum(int(count) for one, count in zip(values.tolist(), counts, strict=True) if math.isnan(number(one)))
+    if 2 * words < len(labels) and not part.named:
+        return []
+    names = [one for one in values.tolist() if one]
+    if not 2 <= len(names) <= CLASSES_MAX:
+        raise InvalidArgument(
+            f"data {name}: found {len(names)} class names, expected 2 to {CLASSES_MAX}", "check the labels"
+        )
+    return names
+
+
+def _numbered(labels: Array, names: list[str]) -> Array:
+    """Labels as float64, with NaN for one that is not recognized."""
+    if names:
+        numbers = {one: label for label, one in enumerate(names)}
+        return np.array([numbers.get(str(one), math.nan) for one in labels.tolist()], np.float64)
+    if labels.dtype.kind == "U":
+        return np.array([number(one) for one in labels.tolist()], np.float64)
+    return labels.astype(np.float64)
+
+
+def _extremes(part: Rows) -> tuple[Array, Array]:
+    """The lowest and the highest pixel of each image; NaN for an image with a value that is not finite."""
+    axes = tuple(range(1, part.blocks[0].ndim))
+    least = np.concatenate([block.min(axis=axes) for block in part.blocks], dtype=np.float64)
+    most = np.concatenate([block.max(axis=axes) for block in part.blocks], dtype=np.float64)
+    finite = np.isfinite(least) & np.isfinite(most)
+    return np.where(finite, least, np.nan), np.where(finite, most, np.nan)
+
+
+def _pixel_range(name: str, parts: list[Rows], extremes: list[tuple[Array, Array]]) -> Range:
+    """The values that stand for black and white: 0 to 1, 0 to 255, or else the lowest and the highest value."""
+    if all(part.eight_bit for part in parts):
+        return 0, PIXEL_MAX
+    usual = [_usual_range(least, most) for least, most in extremes]
+    spans = [(float(np.fmin.reduce(least)), float(np.fmax.reduce(most))) for least, most in extremes]
+    if len(set(usual)) > 1:
+        found = " and ".join(
+            f"{low:g} to {high:g} in {part.file}" for part, (low, high) in zip(parts, spans, strict=True)
+        )
+        raise InvalidArgument(f"data {name}: pixel ranges differ: {found}", "scale both parts the same way")
+    return usual[0] or (min(low for low, _ in spans), max(high for _, high in spans))
+
+
+def _usual_range(least: Array, most: Array) -> Range | None:
+    telling = most > least  # a blank image fits any range
+    for low, high in _USUAL_RANGES:
+        fits = (least >= low) & (most <= high)
+        if np.count_nonzero(fits & telling) >= _USUAL_SHARE * np.count_nonzero(telling):
+            return low, high
+    return None
+
+
+def _as_bytes(part: Rows, keep: Array, low: float, high: float) -> npt.NDArray[np.uint8]:
+    """The images that `keep` selects, converted a few at a time to limit memory."""
+    first = part.blocks[0]
+    if len(part.blocks) == 1 and (first.dtype, first.ndim, low, high) == (np.uint8, 3, 0, PIXEL_MAX) and keep.all():
+        return np.ascontiguousarray(first)
+    pixels = np.empty((np.count_nonzero(keep), *first.shape[1:3]), np.uint8)
+    read = written = 0
+    for chunk in _chunks(part.blocks):
+        values = chunk[keep[read : read + len(chunk)]].astype(np.float64)
+        if values.ndim == 4:
+            values = _LUMA[0] * values[..., 0] + _LUMA[1] * values[..., 1] + _LUMA[2] * values[..., 2]
+        pixels[written : written + len(values)] = np.rint((values - low) * (PIXEL_MAX / (high - low)))
+        read, written = read + len(chunk), written + len(values)
+    return pixels
+
+
+def _chunks(blocks: list[Array]) -> Iterator[Array]:
+    for block in blocks:
+        rows = max(1, _VALUES_AT_ONCE // block[0].size)
+        for start in range(0, len(block), rows):
+            yield block[start : start + rows]

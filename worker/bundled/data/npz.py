@@ -1,0 +1,166 @@
+"""Reads images and labels from NumPy's .npz files.
+
+A data set is one file (Keras, MedMNIST), a training and a test file, or four files with one array each (KMNIST).
+Invariants: an array's size is checked against the limit before memory is allocated for it, and no pickle is loaded.
+"""
+
+from __future__ import annotations
+
+import glob
+import math
+import re
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+
+from paramserver.worker.bundled.data.checks import BYTES_MAX, SIDE_MAX
+from paramserver.worker.bundled.data.convert import Array, Rows
+from paramserver.worker.bundled.data.naming import SHOWN_MAX, ambiguous, split_of
+from paramserver.worker.errors import InvalidArgument
+
+ENDING = ".npz"
+FILES = (("train-imgs", "train-labels"), ("test-imgs", "test-labels"))
+"""How the names of files with one array end."""
+_ROLES = {
+    "labels": {"y", "label", "labels", "target", "targets"},
+    "images": {"x", "image", "images", "img", "imgs", "data", "pixels", "features", "inputs"},
+}
+_NAMES = "name the arrays x_train, y_train, x_test and y_test, or x and y"
+_SHAPES = "expected numbers of shape [n, height, width], with 1, 3 or 4 channels first or last, or [n, side * side]"
+_CHANNELS = (1, 3, 4)
+
+
+def read(path: Path, held_out: Path | None) -> list[Rows]:
+    """The training rows of `path`, and the held-out rows of either file. Raises InvalidArgument."""
+    pairs = _pairs(path)
+    places = [(path, names) for names in pairs]
+    if held_out is not None and len(pairs) == 1:
+        places.append((held_out, _pairs(held_out)[-1]))
+    return [_rows(file, images, file, labels) for file, (images, labels) in places]
+
+
+def read_separate(prefix: Path) -> list[Rows]:
+    """The rows of four files whose names start with `prefix`. Raises InvalidArgument."""
+    files = [[prefix.with_name(f"{prefix.name}-{end}{ENDING}") for end in pair] for pair in FILES]
+    return [_rows(images, "arr_0", labels, "arr_0") for images, labels in files]
+
+
+def separate(place: Path) -> Path | None:
+    """The common prefix of four files with one array each. `place` is their directory or that prefix."""
+    folder, name = (place, "*") if place.is_dir() else (place.parent, glob.escape(place.name))
+    end = f"-{FILES[0][0]}{ENDING}"
+    found = [one.with_name(one.name.removesuffix(end)) for one in sorted(folder.glob(name + end))]
+    if len(found) > 1:
+        raise ambiguous(place, found)
+    return found[0] if found else None
+
+
+def _pairs(path: Path) -> list[tuple[str, str]]:
+    """The names of the image and label arrays: those to train on, then those held out if there are any."""
+    with _opened(path) as archive:
+        names = [one.removesuffix(".npy") for one in archive.namelist() if one.endswith(".npy")]
+        if all(re.fullmatch(r"arr_\d", name) for name in names):  # np.savez without keywords
+            labels = [name for name in names if math.prod(_header(archive, name)[0][1:]) == 1]
+            images = [name for name in names if name not in labels]
+            if len(images) == len(labels) in (1, 2):
+                return list(zip(images, labels, strict=True))
+    found: dict[str | None, dict[str, str]] = {}
+    for name in names:
+        split, rest = split_of(name)
+        words = set(re.findall("[a-z]+", rest))
+        role = next((role for role, known in _ROLES.items() if words and words <= known), None)
+        if role is not None:
+            found.setdefault(split, {}).setdefault(role, name)
+    complete = {split: (roles["images"], roles["labels"]) for split, roles in found.items() if len(roles) == 2}
+    if len(complete) == 1 and "train" not in found:
+        return list(complete.values())
+    training = complete.get("train") or complete.get(None)
+    if training is None:
+        there = ", ".join(names[:SHOWN_MAX]) or "nothing"
+        raise InvalidArgument(f"data {path}: no training images with labels; found: {there}", _NAMES)
+    held_out = complete.get("test") or complete.get("val")
+    return [training, held_out] if held_out else [training]
+
+
+def _rows(images_file: Path, images_name: str, labels_file: Path, labels_name: str) -> Rows:
+    images = _images(_array(images_file, images_name), f"data {images_file}: {images_name}")
+    labels = _labels(_array(labels_file, labels_name), f"data {labels_file}: {labels_name}")
+    if len(images) != len(labels):
+        raise InvalidArgument(
+            f"data {images_file}: {images_name} has {len(images)} rows, {labels_name} {len(labels)}",
+            "each image needs one label, and the first axis must count the images",
+        )
+    file = f"{labels_file.name}, {labels_name}"
+    return Rows(file, [images], labels, range(len(labels)), eight_bit=images.dtype == np.uint8)
+
+
+def _images(array: Array, what: str) -> Array:
+    """A view of shape [n, height, width] or [n, height, width, 3]."""
+    images = array
+    if array.ndim == 2 and (side := math.isqrt(array.shape[1])) ** 2 == array.shape[1]:
+        images = array.reshape(len(array), side, side)
+    elif array.ndim == 4:
+        if array.shape[3] not in _CHANNELS:
+            images = np.moveaxis(array, 1, 3)
+        if images.shape[3] in _CHANNELS:
+            images = images[..., 0] if images.shape[3] == 1 else images[..., :3]
+    shaped = images.ndim >= 3 and images.shape[3:] in ((), (3,))
+    if not shaped or array.dtype.kind not in "buif" or not array.size:
+        raise InvalidArgument(f"{what} is {array.dtype} {list(array.shape)}", _SHAPES)
+    if max(images.shape[1:]) > SIDE_MAX:
+        raise InvalidArgument(f"{what} is {list(array.shape)}", f"scale the images down to {SIDE_MAX} pixels per side")
+    return images
+
+
+def _labels(array: Array, what: str) -> Array:
+    """One number or class name per image."""
+    if array.dtype.kind in "buifUS":
+        if array.ndim == 1 or (array.ndim == 2 and 1 in array.shape):
+            return np.char.decode(array.ravel(), errors="replace") if array.dtype.kind == "S" else array.ravel()
+        if array.ndim == 2 and array.dtype.kind in "buif" and array.size:
+            one_hot = ((array == 1).sum(axis=1) == 1) & ((array != 0).sum(axis=1) == 1)
+            if one_hot.any():
+                return np.where(one_hot, array.argmax(axis=1), -1)
+    raise InvalidArgument(
+        f"{what} is {array.dtype} {list(array.shape)}", "expected labels of shape [n] or [n, 1], or one-hot rows"
+    )
+
+
+def _array(path: Path, name: str) -> Array:
+    with _opened(path) as archive:
+        if f"{name}.npy" not in archive.namelist():
+            raise InvalidArgument(f"data {path}: no array {name}", "write the file with np.savez(file, array)")
+        shape, dtype = _header(archive, name)
+        if dtype.hasobject:
+            raise InvalidArgument(
+                f"data {path}: {name} holds pickled Python objects", "save it as an array of numbers or strings"
+            )
+        if (size := dtype.itemsize * math.prod(shape)) > BYTES_MAX:
+            raise InvalidArgument(
+                f"data {path}: {name} has {size} bytes, and the limit is {BYTES_MAX}", "use uint8 or fewer rows"
+            )
+        with archive.open(f"{name}.npy") as member:
+            return np.lib.format.read_array(member, allow_pickle=False)
+
+
+def _header(archive: zipfile.ZipFile, name: str) -> tuple[tuple[int, ...], np.dtype]:
+    with archive.open(f"{name}.npy") as member:
+        version = np.lib.format.read_magic(member)
+        parse = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
+        shape, _, dtype = parse(member)
+    return shape, dtype
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[zipfile.ZipFile]:
+    try:
+        with zipfile.ZipFile(path) as archive:
+            yield archive
+    except InvalidArgument:
+        raise
+    except (zipfile.BadZipFile, zlib.error, EOFError, ValueError, NotImplementedError) as error:
+        raise InvalidArgument(f"data {path}: not a valid .npz file: {error}", "copy or download it again") from None

@@ -1,0 +1,315 @@
+"""The bundled training loop: a network on a data set of images, one rank of a run.
+
+    train(TrainConfig(servers="127.0.0.1:7101", rank=0, ranks=2), on_event=print)
+
+Owns the order of a rank's work: pull version m, compute the gradient of step m, push it, go on with the weights that
+come back; batches are made ahead on a thread. Invariants: the gradient is a function of (weights, data, seed, step,
+rank), so a rank that was killed computes the same one again; an outage never ends a run: the loop says why
+it waits, in bounded calls, and goes on by itself. Must not know: how events are shown.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+from paramserver.common.allocator import keep_memory
+from paramserver.common.listing import listed
+from paramserver.model.spec import Mode
+from paramserver.worker import device as devices
+from paramserver.worker.api.arguments import ANY_RANK
+from paramserver.worker.api.client import Client, SessionPlace, connect
+from paramserver.worker.api.link import Link
+from paramserver.worker.api.model import Model
+from paramserver.worker.bundled.data.batches import Batch
+from paramserver.worker.bundled.data.prefetch import Prefetch
+from paramserver.worker.bundled.training.config import EVALUATE_EVERY_MIN, TrainConfig
+from paramserver.worker.bundled.training.evaluate import Evaluation, evaluate
+from paramserver.worker.bundled.training.events import (
+    Connected,
+    DataLoaded,
+    Ended,
+    LeaderChanged,
+    OnEvent,
+    Resumed,
+    Started,
+    StepDone,
+    Waiting,
+)
+from paramserver.worker.cluster.session import default_path
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.errors import DeadlineExceeded, DeviceOutOfMemory, InvalidArgument, RankTaken
+from paramserver.worker.push.engine import ABSENT_HINT
+from paramserver.worker.types.spec import mode_of
+from paramserver.worker.types.tensors import Tensors
+
+T = TypeVar("T")
+
+ATTEMPT_S = 5.0
+"""Budget of one call to open the model; repeated until `patience_s`."""
+REPORT_S = 1.0
+"""After so long without progress, say why."""
+REMIND_S = 10.0
+"""How often to repeat the same reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrainResult:
+    """`first_step`: where this process took up. `digest` of the final weights; `evaluation` on the held-out images."""
+
+    first_step: int
+    step: int
+    evaluation: Evaluation
+    digest: str
+    seconds: float
+    bit_identical_claimed: bool
+
+    @property
+    def accuracy(self) -> float:
+        return self.evaluation.accuracy
+
+
+def train(config: TrainConfig, on_event: OnEvent = lambda _: None) -> TrainResult:
+    """Run this rank to the end. Raises InvalidArgument (all problems of the configuration), and what connect, model and
+    push_pull raise; DeadlineExceeded only after `patience_s` without progress. `on_event` is called on this thread."""
+    if problems := config.validate():
+        raise InvalidArgument(listed(problems))
+    keep_memory()
+    return _Run(config, on_event).run()
+
+
+class _Run:
+    def __init__(self, config: TrainConfig, on_event: OnEvent) -> None:
+        self._config = config
+        self._emit = on_event
+        self._device = devices.get(config.device)
+        self._data = config.load()
+        self._network = config.build(self._device.xp)
+        self._evaluate_every = config.evaluate_every or max(
+            EVALUATE_EVERY_MIN, len(self._data.training) // (config.batch * config.ranks)
+        )
+        self._leaders: dict[int, tuple[str, int]] = {}
+
+    def run(self) -> TrainResult:
+        config = self._config
+        path: SessionPlace = config.session_file
+        if path is None and (rank := config.rank) is not None:
+            path = lambda cluster: default_path(cluster, config.model_name, rank)  # noqa: E731
+        data = self._data
+        self._emit(
+            DataLoaded(
+                time_s=time.monotonic(),
+                name=data.name,
+                training=len(data.training),
+                held_out=len(data.held_out),
+                image=data.image,
+                classes=data.classes,
+                digest=data.digest(),
+                bad_rows=tuple(map(str, data.bad_rows)),
+            )
+        )
+        with connect(
+            config.servers, timeout=config.connect_timeout_s, session_file=path, transport=config.transport
+        ) as client:
+            self._emit(
+                Connected(
+                    time_s=time.monotonic(),
+                    cluster=client.cluster,
+                    nodes=client.nodes,
+                    session_file=client.session_file,
+                    device=self._device.name,
+                    hardware=self._device.description,
+                )
+            )
+            while True:
+                with self._open(client) as model:
+                    try:
+                        return self._train(client, model)
+                    except RankTaken:
+                        # This one stood still for longer than its lease, and a new worker has its rank.
+                        if config.rank is not None:
+                            raise
+
+    def _open(self, client: Client) -> Model:
+        config = self._config
+        spec = config.spec()
+
+        def attempt() -> Model:
+            return client.model(
+                spec.name,
+                spec.tensors,
+                optimizer=spec.optimizer,
+                ranks=spec.ranks,
+                mode=mode_of(spec),
+                rank=ANY_RANK if config.rank is None else config.rank,
+                initial=lambda: self._network.initial(config.seed),
+                block_bytes=spec.block_bytes,
+                log_codec=spec.log_codec,
+                non_finite=spec.non_finite,
+                codec=config.codec,
+                weights_codec=config.weights_codec,
+                timeout=ATTEMPT_S,
+            )
+
+        return _Patience(self, 0).calls(attempt)
+
+    def _train(self, client: Client, model: Model) -> TrainResult:
+        config = replace(self._config, rank=model.rank)
+        began = time.monotonic()
+        first_step = model.step
+        self._emit(
+            Started(
+                time_s=began,
+                rank=config.rank or 0,
+                ranks=config.ranks,
+                first_step=first_step,
+                steps=config.steps,
+                parameters=model.spec.parameters,
+                pid=os.getpid(),
+            )
+        )
+        link = Link(model, self._device)
+        _Patience(self, first_step).calls(lambda: link.pull(timeout=ATTEMPT_S))
+        found: Evaluation | None = None
+        with Prefetch(config.batches(self._data).make, first_step, config.steps) as ahead:
+            made = first_step
+            while (step := model.step) < config.steps:
+                for _ in range(made, step):
+                    ahead.get(made)  # steps that were made without this worker
+                    made += 1
+                if config.pace_ms:
+                    time.sleep(config.pace_ms / 1000)
+                loss, future = self._push(link, ahead.get(step), step)
+                made += 1
+                _Patience(self, step).future(model, future)
+                done_s = time.monotonic()
+                link.load()
+                last = model.step >= config.steps  # also if the last steps were made without this worker
+                found = self._evaluate(link) if last or (step + 1) % self._evaluate_every == 0 else None
+                self._emit(
+                    StepDone(done_s, step, loss, found.accuracy if found else None, found.loss if found else None)
+                )
+                self._look_at_leaders(client)
+        if found is None:
+            found = self._evaluate(link)
+        claimed = self._device.name == "numpy" and not model.spec.mode.asynchronous
+        ended = Ended(time.monotonic(), model.step, found, link.landed.digest(), claimed)
+        self._emit(ended)
+        return TrainResult(first_step, model.step, found, ended.digest, ended.time_s - began, claimed)
+
+    def _push(self, link: Link, batch: Batch, step: int) -> tuple[float, Future[Tensors]]:
+        """Compute this rank's gradient, begin to push it, and return the loss. If the device runs out of memory, unused
+        memory is freed and the gradient computed once more; nothing of the step was sent then."""
+        try:
+            loss = self._gradient(link, batch)
+        except DeviceOutOfMemory:
+            link.discard()
+            self._device.free()
+            loss = self._gradient(link, batch)
+        return loss, link.push_pull(step=step, timeout=min(self._config.patience_s, ATTEMPT_S))
+
+    def _gradient(self, link: Link, batch: Batch) -> float:
+        """It goes to `link` tensor by tensor, and is copied to the host while the rest is computed."""
+        device = self._device
+        with device.guarded("computing a gradient"):
+            images, labels = device.from_host(batch.images), device.from_host(batch.labels)
+            loss, _ = self._network.loss_and_gradient(link.weights, images, labels, into=link)
+            return float(loss)
+
+    def _evaluate(self, link: Link) -> Evaluation:
+        data, device = self._data, self._device
+        with self._device.guarded("evaluating"):
+            return evaluate(
+                self._network,
+                link.weights,
+                data.held_out.pixels,
+                data.held_out.labels,
+                classes=data.classes,
+                xp=device.xp,
+                prepare=lambda pixels: device.from_host(data.prepared(pixels)),
+            )
+
+    def _look_at_leaders(self, client: Client) -> None:
+        for group, route in client.leaders().items():
+            if self._leaders.get(group) != (route.address, route.term):
+                first = group not in self._leaders
+                self._leaders[group] = (route.address, route.term)
+                # Where a refusal named the leader only its address is known.
+                node = route.node or next((one for one, at in client.nodes.items() if at == route.address), 0)
+                self._emit(LeaderChanged(time.monotonic(), group, node, route.address, route.term, first))
+
+
+class _Patience:
+    """Waits for one result, reports why it takes long, and gives up after the configured time."""
+
+    def __init__(self, run: _Run, step: int) -> None:
+        self._run = run
+        self._step = step
+        self._began = time.monotonic()
+        self._said: tuple[str, float] | None = None
+        self._asked: Future[list[int]] | None = None
+        self._absent: list[int] = []
+
+    def calls(self, call: Callable[[], T]) -> T:
+        """The result of `call`, made again for as long as it ends with DeadlineExceeded."""
+        while True:
+            try:
+                result = call()
+            except DeadlineExceeded as error:
+                self._late(error)
+            else:
+                self._resumed()
+                return result
+
+    def future(self, model: Model, future: Future[Tensors]) -> Tensors:
+        """The result of a step, however long it takes, up to `patience_s`."""
+        late = False
+        while True:
+            try:
+                # Half the time, because then group 0 is asked which ranks are missing, and its answer takes a moment.
+                result = future.result(timeout=REPORT_S / 2)
+            except DeadlineExceeded as error:
+                if future.done():
+                    future = model.resume(timeout=ATTEMPT_S)
+                absent = self._absent_ranks(model)
+                if late:
+                    self._late(error, absent)
+                late = True
+            else:
+                self._resumed()
+                return result
+
+    def _late(self, error: DeadlineExceeded, remark: str = "") -> None:
+        now = time.monotonic()
+        if now - self._began > self._run._config.patience_s:
+            raise error
+        why = (error.why or error.cause).replace(f" ({ABSENT_HINT})", "")  # it is asked here already
+        why = f"{remark}; {why}" if remark else why
+        if self._said is not None and self._said[0] == why and now - self._said[1] < REMIND_S:
+            return
+        self._said = (why, now)
+        self._run._emit(Waiting(now, self._step, why, now - self._began))
+
+    def _absent_ranks(self, model: Model) -> str:
+        """Missing ranks, the usual reason why a step is not completed, as group 0 said last. Does not wait for it."""
+        if self._asked is None or self._asked.done():
+            if self._asked is not None:
+                self._absent = [] if self._asked.exception() is not None else self._asked.result()
+            self._asked = model.absent_ranks(timeout=REPORT_S)
+        spec = model.spec
+        if spec.mode is Mode.ASP:
+            return ""
+        if spec.mode is Mode.ELASTIC:
+            there = spec.ranks - len(self._absent)
+            few = f"{there} worker{'s' * (there != 1)} there, and a step takes at least {spec.min_workers}: start more"
+            return few if there < spec.min_workers else ""
+        ranks = ", ".join(map(str, self._absent))
+        return f"rank{'s' * (len(self._absent) > 1)} {ranks} not held by any worker: start it" if ranks else ""
+
+    def _resumed(self) -> None:
+        if self._said is not None:
+            now = time.monotonic()
+            self._run._emit(Resumed(now, self._step, now - self._began))

@@ -1,0 +1,1 @@
+"""The values that training code passes to the client and receives from it."""
