@@ -8,8 +8,8 @@ from paramserver.model.grouped_update import first_scalars
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import HASHES_END
-from paramserver.server.rows.arrays import fingerprint_of
-from paramserver.server.rows.state import Counters, digest_of
+from paramserver.server.shard.tables.store.arrays import fingerprint_of
+from paramserver.server.shard.tables.store.state import Counters, digest_of
 from paramserver.worker.checkpoint.contents import Checkpoint
 
 

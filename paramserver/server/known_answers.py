@@ -28,7 +28,7 @@ from paramserver.numerics.tables.keys import distinct
 from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.rows.store import RowStore
+from paramserver.server.shard.tables.store.row_store import RowStore
 
 SUMS = "sums"
 ELASTIC = "elastic"

@@ -77,8 +77,8 @@ from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
 from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.tables.alarms import full_tables
 from paramserver.server.start_errors import CannotStart, cannot_bind
-from paramserver.server.table.alarms import full_tables
 
 log = logging.getLogger("paramserver")
 

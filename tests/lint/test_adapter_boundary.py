@@ -4,8 +4,8 @@ import ast
 from pathlib import Path
 
 WORKER = Path(__file__).resolve().parents[2] / "worker"
-ADAPTERS = ("aio.py", "diloco.py", "jax.py", "keras.py", "link.py", "run_identity.py", "torch.py")
-PACKAGES = ("flower", "lightning", "local_steps", "pytorch", "transformers")
+ADAPTERS = ("api/aio.py", "api/link.py", "api/run_identity.py")
+PACKAGES = ("adapters", "local_steps")
 MODEL = ("model.py", "model_gather.py", "model_handle.py", "model_pull.py", "model_rounds.py", "model_steps.py")
 
 
@@ -18,7 +18,7 @@ def private_members(source):
 
 def violations(source):
     """Uses of a private member, or of the engine behind the interface, on anything but `self`."""
-    forbidden = {"engine"}.union(*(private_members((WORKER / name).read_text()) for name in MODEL))
+    forbidden = {"engine"}.union(*(private_members((WORKER / "api" / name).read_text()) for name in MODEL))
     return [
         f"{node.lineno}: {ast.unparse(node)}"
         for node in ast.walk(ast.parse(source))

@@ -31,11 +31,11 @@ WRONG = {
     "the core imports nothing of consensus but itself": ("consensus/core/raft", "paramserver.consensus.v1"),
     "the core has no clock": ("consensus/core/raft", "time"),
     "consensus: simulation, runtime": ("consensus/storage", "paramserver.consensus.runtime"),
-    "packages: cli, lab": ("paramserver/server/rpc", "paramserver.worker.bundled.data"),
+    "each package imports only": ("paramserver/server/rpc", "paramserver.worker.bundled.data"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),
-    "shard and catalogue have no": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
+    "no import cycles outside": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
     "worker imports only itself": ("worker/bundled/data", "paramserver.server.known_answers"),
-    "worker: adapters, client": ("worker/transport", "paramserver.worker.push"),
+    "worker: adapters, API": ("worker/transport", "paramserver.worker.push"),
     "what both ends share": ("paramserver/wire", "paramserver.consensus.core"),
     "only cli uses lab": ("worker/bundled/training", "paramserver.lab"),
     "chaos: run, what a seed draws": ("paramserver/lab/chaos/faults", "paramserver.lab.chaos.schedule"),
@@ -53,7 +53,7 @@ def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     for number, (folder, module) in enumerate(WRONG.values()):
         (copy / folder / f"wrong{number}.py").write_text(f"def late() -> None:\n    import {module}\n")
     # A cycle needs the way back too. An import that only type checkers see counts.
-    back = f"paramserver.server.catalogue.rounds.wrong{list(WRONG).index('shard and catalogue have no')}"
+    back = f"paramserver.server.catalogue.rounds.wrong{list(WRONG).index('no import cycles outside')}"
     with (copy / "paramserver/server/catalogue/leader.py").open("a") as file:
         file.write(f"if TYPE_CHECKING:\n    import {back}\n")
     done = run(str(BIN / "lint-imports"), "--no-cache", cwd=copy)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from paramserver.server.rows.state import Undo
-from paramserver.server.rows.store import RowStore
+from paramserver.server.shard.tables.store.row_store import RowStore
+from paramserver.server.shard.tables.store.state import Undo
 
 NAME = "eviction_lost"
 HAZARD = "41: second half, a row of a table that has expired is still served"

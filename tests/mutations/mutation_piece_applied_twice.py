@@ -5,8 +5,8 @@ import pytest
 
 from paramserver.server.shard.commands import UpdateBlock
 from paramserver.server.shard.state import Published
-from paramserver.server.table.commands import UpdateRows
-from paramserver.server.table.shard import TableShard
+from paramserver.server.shard.tables.commands import UpdateRows
+from paramserver.server.shard.tables.shard import TableShard
 from paramserver.wire.table_frames import joined, unpack
 
 NAME = "piece_applied_twice"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rows.views import View
+from paramserver.server.shard.tables.store.row_store import View
 
 NAME = "snapshot_mixes_two_steps"
 HAZARD = "37: a snapshot has some rows of one step and some of a later one (T2)"

@@ -21,7 +21,7 @@ from paramserver.numerics.optimizers import adagrad, adam, sgd
 from paramserver.numerics.tables.keys import Hashes, Keys, cut, distinct
 from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
 from paramserver.numerics.tables.spec import TableSpec
-from paramserver.server.table.shard import TableShard
+from paramserver.server.shard.tables.shard import TableShard
 
 KEYS: Keys = np.array([*range(-60, 60), -(2**63), 2**63 - 1])
 HASHES = distinct(KEYS).hashes

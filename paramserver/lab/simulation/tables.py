@@ -29,8 +29,8 @@ from paramserver.server.shard.errors import SnapshotDamaged
 from paramserver.server.shard.kinds import decode
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Rejected, RejectReason, Result, Stored, Updated
-from paramserver.server.table.commands import UpdateRows
-from paramserver.server.table.shard import TableShard
+from paramserver.server.shard.tables.commands import UpdateRows
+from paramserver.server.shard.tables.shard import TableShard
 from paramserver.wire.frames import PushKind
 
 CHANGING, RESHAPED, ELASTIC, RECIPE = "changing", "reshaped", "elastic", "recipe"

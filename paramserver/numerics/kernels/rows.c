@@ -1,4 +1,4 @@
-/* The loops of a table's row store. The NumPy references are in server/rows/ and numerics/tables/. */
+/* The loops of a table's row store. The NumPy references are in server/shard/tables/store/ and numerics/tables/. */
 #include "kernels.h"
 
 typedef int32_t i32 __attribute__((aligned(1), may_alias));

@@ -27,7 +27,7 @@ from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.table.usage import table_states
+from paramserver.server.shard.tables.usage import table_states
 from paramserver.v1 import paramserver_pb2 as pb
 
 SERVICE = "paramserver.v1.Admin"

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
-from paramserver.server.rows.store import StepGone, ViewLost
-from paramserver.server.table.shard import TableShard
+from paramserver.server.shard.tables.shard import TableShard
+from paramserver.server.shard.tables.store.row_store import StepGone, ViewLost
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
 

@@ -25,7 +25,7 @@ from paramserver.server.rpc.read_budget import WritingRoom
 from paramserver.server.rpc.table_pages import PAGES_THREAD, read_page
 from paramserver.server.shard.commands import LoadRows
 from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.table.shard import TableShard, buckets_of
+from paramserver.server.shard.tables.shard import TableShard, buckets_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, unpack_keys

@@ -16,7 +16,7 @@ For a model with parameter groups, an update is kind 4: as kind 1, with f64 norm
 u32 bytes of the mask of absent tensors at 80. Plan and mask follow the values. Its loaded values are kind 3; where
 there are more than six numbers, all of them follow the values instead.
 
-Kind 5 updates the rows of tables (`server/table/commands.py`).
+Kind 5 updates the rows of tables (`server/shard/tables/commands.py`).
 
 Kinds 6 and 7 are kinds 1 and 4 for a staged sum, which replicas keep until `ApplyStaged` gives its norm.
 

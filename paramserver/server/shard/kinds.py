@@ -13,9 +13,9 @@ from typing import Protocol
 from paramserver.server.shard import commands
 from paramserver.server.shard.open_sum import OpenSum, SumFailure, Summed
 from paramserver.server.shard.state import Shard, ShardInfo
-from paramserver.server.table.commands import ROWS, decode_rows
-from paramserver.server.table.open_sum import RowSum
-from paramserver.server.table.shard import TableShard
+from paramserver.server.shard.tables.commands import ROWS, decode_rows
+from paramserver.server.shard.tables.open_sum import RowSum
+from paramserver.server.shard.tables.shard import TableShard
 from paramserver.wire.frames import PushFrame
 
 

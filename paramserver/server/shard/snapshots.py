@@ -8,7 +8,7 @@ have no `ShardsDeleted` and a bare `CreateShard`, 1 no `ShardSteps`. Format 4 is
 groups or values of ranks, so that older servers can read every other snapshot. It adds, after each shard's blocks, a
 u32 count and that many `Gathered`, then the same for `RankRecord`, each behind its u32 length; a block's head has the
 high bits of its count of scalars. Format 6 is format 4 with tables, and is written only if a model has any: the rows of
-such a shard precede its blocks (`server/table/shard.py`). Format 7 is format 6 with striped shards, and is written only
+such a shard precede its blocks (`server/shard/tables/shard.py`). Format 7 is format 6 with striped shards, and is written only
 if there are any: each block of such a shard is followed by a u32 length and the command of its staged sum, or by a
 zero. Chunks may be cut anywhere on the way. Invariants: loading gives the same digests as were dumped, or raises;
 nothing of the old state is touched. Must not know: files, networks.

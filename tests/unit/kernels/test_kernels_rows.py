@@ -8,7 +8,7 @@ from paramserver.numerics import kernels
 from paramserver.numerics.tables.batches import Batch, merged, summed
 from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.numerics.tables.optimizers import Formula, Rule
-from paramserver.server.rows.arrays import RowArrays
+from paramserver.server.shard.tables.store.arrays import RowArrays
 from tests.unit.rows.rows_helpers import OPTIMIZERS, pages_of, spec_of, whole
 
 SPECIAL = np.array([0.0, -0.0, np.inf, -np.inf, np.nan, -np.nan, 1e-42, 3e38, -1e-20], np.float32)

@@ -7,8 +7,8 @@ import numpy as np
 import paramserver
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import cut, distinct, unhashed
-from paramserver.server.rows import snapshots
-from paramserver.server.rows.store import RowStore
+from paramserver.server.shard.tables.store import snapshots
+from paramserver.server.shard.tables.store.row_store import RowStore
 
 OPTIMIZERS = [
     paramserver.sgd(0.1, weight_decay=0.01),

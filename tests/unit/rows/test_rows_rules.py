@@ -9,8 +9,8 @@ import paramserver
 from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.numerics.tables.optimizers import pretrained
 from paramserver.numerics.tables.pages import Page
-from paramserver.server.rows import snapshots
-from paramserver.server.rows.store import RowStore
+from paramserver.server.shard.tables.store import snapshots
+from paramserver.server.shard.tables.store.row_store import RowStore
 from tests.unit.rows.rows_helpers import batch_of, contents, drawn, pages_of, restored, rows_of, spec_of, whole
 
 FTRL = paramserver.ftrl(0.5, l1=0.3, l2=0.1, initial_accumulator_value=0.2)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from paramserver.common import scratch_file
-from paramserver.server.rows import frozen
+from paramserver.server.shard.tables.store import frozen
 from paramserver.worker.checkpoint.file_arrays import Spool
 from tests.unit.rows.rows_helpers import batch_of, spec_of, whole
 

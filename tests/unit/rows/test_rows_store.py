@@ -5,9 +5,9 @@ import pytest
 
 import paramserver
 from paramserver.numerics.tables.keys import hashed, initial_rows, unhashed
-from paramserver.server.rows import snapshots
-from paramserver.server.rows.index import Index
-from paramserver.server.rows.store import RowStore, StepGone
+from paramserver.server.shard.tables.store import snapshots
+from paramserver.server.shard.tables.store.index import Index
+from paramserver.server.shard.tables.store.row_store import RowStore, StepGone
 from tests.unit.rows.rows_helpers import OPTIMIZERS, Parts, batch_of, drawn, pages_of, restored, rows_of, spec_of, whole
 
 BUSY = {"max_rows": 80, "admit_after": 2, "expire_after_steps": 9}

@@ -7,8 +7,8 @@ import pytest
 
 from paramserver.numerics.tables.keys import hashed, unhashed
 from paramserver.numerics.tables.pages import Page
-from paramserver.server.rows import frozen, snapshots
-from paramserver.server.rows.store import StepGone, ViewLost
+from paramserver.server.shard.tables.store import frozen, snapshots
+from paramserver.server.shard.tables.store.row_store import StepGone, ViewLost
 from tests.unit.rows.rows_helpers import batch_of, contents, drawn, pages_of, restored, rows_of, spec_of, whole
 
 

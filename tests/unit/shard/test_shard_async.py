@@ -20,7 +20,7 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Duplicate, RejectReason, Updated
 from paramserver.server.shard.spectator import Spectator
-from paramserver.server.table.open_sum import RowSum
+from paramserver.server.shard.tables.open_sum import RowSum
 from paramserver.wire.frames import PushFrame
 from paramserver.wire.table_frames import pack
 from paramserver.worker.checkpoint import files

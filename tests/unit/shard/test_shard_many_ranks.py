@@ -14,7 +14,7 @@ from paramserver.server.shard.commands import SetView, decode, encode
 from paramserver.server.shard.rank_values import NO_VALUES, AddGathered, ValuesRejected
 from paramserver.server.shard.releases import Releases
 from paramserver.server.shard.results import RejectReason
-from paramserver.server.table.commands import UpdateRows, decode_rows, encode_rows
+from paramserver.server.shard.tables.commands import UpdateRows, decode_rows, encode_rows
 from paramserver.wire.frames import PushFrame, PushKind
 from tests.unit.shard import kit
 from tests.unit.shard.kit import MODEL, Rank, expected_weights, same_bits, started, view_of

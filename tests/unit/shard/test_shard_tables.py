@@ -12,7 +12,6 @@ from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.numerics.codecs import Codec
-from paramserver.server.rows import frozen
 from paramserver.server.rpc.tables import Lookup
 from paramserver.server.shard import streams
 from paramserver.server.shard.commands import HoldShard, PinShard, ReviseTables, SetRate, SetView, UnpinShard, encode
@@ -20,7 +19,8 @@ from paramserver.server.shard.kinds import decode
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Duplicate, RejectReason, Stored, Updated
-from paramserver.server.table.commands import encode_rows
+from paramserver.server.shard.tables.commands import encode_rows
+from paramserver.server.shard.tables.store import frozen
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PushKind
 from tests.unit.shard.kit import EPOCH, GROUP, MODEL, Log, Node, Rank, as_entry, flip, update_command, view_of

@@ -17,9 +17,9 @@ from paramserver.common.scratch_file import ScratchFile
 from paramserver.numerics.tables.keys import HASH, Hashes, Positions, as_items, taken
 from paramserver.numerics.tables.pages import STEP
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.rows.arrays import RowArrays
-from paramserver.server.rows.memory import reserved
-from paramserver.server.rows.state import OldRows
+from paramserver.server.shard.tables.store.arrays import RowArrays
+from paramserver.server.shard.tables.store.memory import reserved
+from paramserver.server.shard.tables.store.state import OldRows
 
 MEMORY_BYTES = 64 << 20
 """The values of kept rows beyond this size go to a temporary file."""

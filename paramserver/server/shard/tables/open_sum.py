@@ -23,8 +23,8 @@ from paramserver.numerics.tables.batches import merged, norms
 from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock
 from paramserver.server.shard.open_sum import Complete, SumFailure, Summed, check_crc
 from paramserver.server.shard.state import ShardInfo
-from paramserver.server.table.commands import UpdateRows, header
-from paramserver.server.table.shard import buckets_of
+from paramserver.server.shard.tables.commands import UpdateRows, header
+from paramserver.server.shard.tables.shard import buckets_of
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, PushKind
 from paramserver.wire.table_frames import Batches, cut, first_non_finite, joined, pack, unpack
 

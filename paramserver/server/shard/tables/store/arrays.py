@@ -30,8 +30,8 @@ from paramserver.numerics.tables.optimizers import Rule, updated
 from paramserver.numerics.tables.pages import STEP
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.rows.index import Index
-from paramserver.server.rows.memory import reserved
+from paramserver.server.shard.tables.store.index import Index
+from paramserver.server.shard.tables.store.memory import reserved
 
 FREE = -1
 """The step of a row number whose row was evicted."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from paramserver.server.rows.store import RowStore
 from paramserver.server.shard.state import Shard
+from paramserver.server.shard.tables.store.row_store import RowStore
 
 _RAISE = "raise max_rows, in the script or with `paramserver model grow`"
 

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterable, Iterator
 
 from paramserver.server.shard.state import Shard
-from paramserver.server.table.shard import TableShard
+from paramserver.server.shard.tables.shard import TableShard
 from paramserver.v1 import paramserver_pb2 as pb
 
 TABLES_MAX = 1024

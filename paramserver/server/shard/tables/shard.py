@@ -27,14 +27,14 @@ from paramserver.numerics.norms import clip_divisor
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.rows import snapshots
-from paramserver.server.rows.store import RowStore, StepGone, View, ViewLost
 from paramserver.server.shard.commands import LoadRows, UpdateBlock
 from paramserver.server.shard.errors import CommandError
 from paramserver.server.shard.state import Published, Shard, ShardInfo
 from paramserver.server.shard.step_state import Steps
-from paramserver.server.table.alarms import warnings_of
-from paramserver.server.table.commands import UpdateRows, decode_rows, encode_rows
+from paramserver.server.shard.tables.alarms import warnings_of
+from paramserver.server.shard.tables.commands import UpdateRows, decode_rows, encode_rows
+from paramserver.server.shard.tables.store import snapshots
+from paramserver.server.shard.tables.store.row_store import RowStore, StepGone, View, ViewLost
 from paramserver.wire.protos import View as RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
 

@@ -18,8 +18,8 @@ import numpy.typing as npt
 
 from paramserver.numerics.tables.keys import Hashes, mixed
 from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, COUNTERS_PER_BLOCK, TableSpec
-from paramserver.server.rows.memory import reserved
-from paramserver.server.rows.state import OldBlocks
+from paramserver.server.shard.tables.store.memory import reserved
+from paramserver.server.shard.tables.store.state import OldBlocks
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 Indices: TypeAlias = npt.NDArray[np.intp]

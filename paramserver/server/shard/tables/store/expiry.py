@@ -7,7 +7,7 @@ from collections import deque
 import numpy as np
 
 from paramserver.numerics.tables.keys import Hashes, Positions
-from paramserver.server.rows.arrays import FREE, RowArrays
+from paramserver.server.shard.tables.store.arrays import FREE, RowArrays
 
 _SCAN_STEPS = 64
 _ENTRY_COST = 32

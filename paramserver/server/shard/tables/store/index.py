@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from paramserver.numerics import kernels
 from paramserver.numerics.tables.keys import GOLDEN, HASH, Hashes, Positions
-from paramserver.server.rows.memory import reserved
+from paramserver.server.shard.tables.store.memory import reserved
 
 
 class Index:

@@ -18,9 +18,8 @@ from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
 from paramserver.numerics.tables.pages import PAGE_BYTES, Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
-from paramserver.server.rows.state import Counters, OldWeights
-from paramserver.server.rows.store import RowStore
-from paramserver.server.rows.views import View
+from paramserver.server.shard.tables.store.row_store import RowStore, View
+from paramserver.server.shard.tables.store.state import Counters, OldWeights
 
 # Step, fingerprint, first step of the eviction log, its length, sets of old weights (-1: no step yet), counters.
 _HEAD = struct.Struct("<QQQQq6Q")
