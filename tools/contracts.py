@@ -1,5 +1,6 @@
 """Import-linter contracts that the tool itself does not have."""
 
+import graphlib
 from typing import Any
 
 from grimp import ImportGraph
@@ -42,27 +43,26 @@ class MayImportOnly(Contract):
 
 
 class NoCycles(Contract):
-    """No module of `packages` imports itself through other modules, even under `TYPE_CHECKING` or in a function.
+    """No module outside `exempt` imports itself through other modules, even under `TYPE_CHECKING` or in a function.
 
     The built-in `acyclic_siblings` treats each subpackage as one unit. That rejects a feature whose records are
     imported by a shared module while its request handlers import that module.
     """
 
-    packages: Any = fields.SetField(subfield=fields.StringField())
+    exempt: Any = fields.SetField(subfield=fields.StringField())
 
     def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
-        packages = set(self.packages)
-        if missing := sorted(packages - graph.modules):
+        exempt = set(self.exempt)
+        if missing := sorted(exempt - graph.modules):
             raise ValueError(f"no such module: {', '.join(missing)}")
-        cycles = {
-            frozenset(chain): (source, *chain)
-            for source in sorted(graph.modules)
-            if within(source, packages)
-            for target in sorted(graph.find_modules_directly_imported_by(source))
-            if (chain := graph.find_shortest_chain(target, source))
+        imports = {
+            one: graph.find_modules_directly_imported_by(one) for one in graph.modules if not within(one, exempt)
         }
-        return ContractCheck(kept=not cycles, metadata={"cycles": list(cycles.values())})
+        try:
+            graphlib.TopologicalSorter(imports).prepare()
+        except graphlib.CycleError as error:
+            return ContractCheck(kept=False, metadata={"cycle": error.args[1][::-1]})
+        return ContractCheck(kept=True)
 
     def render_broken_contract(self, check: ContractCheck) -> None:
-        for cycle in check.metadata["cycles"]:
-            output.print_error(" -> ".join(cycle), bold=False)
+        output.print_error(" -> ".join(check.metadata["cycle"]), bold=False)

@@ -23,13 +23,14 @@ from paramserver.server.catalogue.placement.records import Members
 from paramserver.server.catalogue.state import AccessToken, Node, NodeState
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups, Hosted
-from paramserver.server.rpc.orders import REPLICA_TIMEOUT_MS
 from paramserver.v1 import paramserver_pb2 as pb
 
 log = logging.getLogger("paramserver")
 
 NewReplica: TypeAlias = Callable[[GroupId, ReplicaId], tuple[StateMachine, GroupListener]]
 """Makes a new, empty state machine for a replica, and the listener of its group."""
+REPLICA_TIMEOUT_MS = 10_000
+"""For a replica to be created or deleted durably."""
 
 
 class Peers(Protocol):

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.configuration import decode_configuration
@@ -27,13 +27,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 T = TypeVar("T")
 
-if TYPE_CHECKING:
-    from paramserver.server.hosting import Hosting
+from paramserver.server.hosting import Hosting
 
 CHANGE_TIMEOUT_MS = 5_000
 """For a change of members to be committed. It may still be committed later."""
-REPLICA_TIMEOUT_MS = 10_000
-"""For a replica to be created or deleted durably."""
 TRANSFER_TIMEOUT_MS = 2_000
 DRAINED_CHECK_S = 0.001
 NOTHING = commands.HoldShard(model=0, generation=0, number=0, step=0, check_only=True)

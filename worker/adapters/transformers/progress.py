@@ -12,7 +12,7 @@ from paramserver.worker.adapters.transformers.batches import data_seed
 from paramserver.worker.errors import FailedPrecondition
 
 if TYPE_CHECKING:
-    from paramserver.worker.adapters.transformers.trainer import Trainer
+    from transformers import Trainer
 
 LOG_ENTRIES_KEPT = 200
 """How many entries of `TrainerState.log_history` survive a restart. They are stored with every step."""

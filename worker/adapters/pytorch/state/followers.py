@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Protocol
 
 import torch
 
@@ -18,16 +18,34 @@ from paramserver.worker.adapters.pytorch.state.optimizer_state import OptimizerS
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import FailedPrecondition
 
-if TYPE_CHECKING:
-    from paramserver.worker.adapters.pytorch.state.tracking import Tracker
-
 log = logging.getLogger("paramserver")
+
+
+class RecordKeeper(Protocol):
+    """The members of `tracking.Tracker` that a follower uses."""
+
+    model: Model
+    state: OptimizerState
+    followers: list[Follower]
+    begun: bool
+    beginning: Any
+
+    @property
+    def epoch(self) -> int: ...
+    def begin(self) -> None: ...
+    def epochs(self, count: int) -> Iterator[int]: ...
+    def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]: ...
+    def scalers(self) -> list[Any]: ...
+    def track_for(self, follower: Follower, objects: Mapping[str, Any]) -> None: ...
+    def before_step_of(self, follower: Follower) -> None: ...
 
 
 class Follower:
     """Takes the place of a `Tracker` for an optimizer whose state is in another optimizer's records."""
 
-    def __init__(self, tracker: Tracker, own: Tracker, rewind: Callable[[int], None], groups: list[Any]) -> None:
+    def __init__(
+        self, tracker: RecordKeeper, own: RecordKeeper, rewind: Callable[[int], None], groups: list[Any]
+    ) -> None:
         """`own` is a tracker of this optimizer, which stores nothing. `rewind` takes its model back to a step."""
         self._tracker, self._rewind, self._groups = tracker, rewind, groups
         self.model: Model = own.model
