@@ -26,8 +26,8 @@ from paramserver.admin import status
 from paramserver.cli.protocol import PROTOCOLS
 from paramserver.lab import records
 from paramserver.lab.cluster import Cluster, ServerOptions, WorkerOptions
-from paramserver.lab.errors import LabError
 from paramserver.lab.final import find_model
+from paramserver.processes.errors import ProcessError
 
 MODEL = "digits"
 STEPS_BETWEEN = 10
@@ -141,7 +141,7 @@ class Progress:
     def _completed(self) -> int:
         for rank, worker in self._cluster.workers.items():
             if not worker.running:
-                raise LabError(f"{worker.name} ended with {worker.code}", worker.last_words())
+                raise ProcessError(f"{worker.name} ended with {worker.code}", worker.last_words())
             self._steps[rank] += sum(isinstance(event, records.Step) for event in self._tails[rank].read())
         return min(self._steps.values())
 

@@ -29,7 +29,7 @@ from benchmarks.common import machine, results
 from benchmarks.overloads.watch import Watch, slope
 from paramserver.lab import records
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 ROOT = Path(__file__).resolve().parents[1]
 MIB = 1 << 20

@@ -35,8 +35,8 @@ from benchmarks.publishing import systems
 from benchmarks.publishing.orders import told
 from benchmarks.publishing.weights import Trained
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
 from paramserver.model.spec import NonFinite
+from paramserver.processes.child import Child
 from paramserver.worker.publish.contents import BF16, Contents, packed, written
 from paramserver.worker.publish.deltas import Delta
 from paramserver.worker.publish.held import Held

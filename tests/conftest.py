@@ -20,9 +20,9 @@ dataclass.ENFORCE_FROZEN = True
 # four times the CPU time of the one that computes.
 one_thread()
 
-from paramserver.lab import processes  # noqa: E402
-from paramserver.lab.patience import Patience  # noqa: E402
-from paramserver.lab.processes import spawn  # noqa: E402
+from paramserver.processes import child as processes  # noqa: E402
+from paramserver.processes.child import spawn  # noqa: E402
+from paramserver.processes.patience import Patience  # noqa: E402
 from tests import protocols  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402

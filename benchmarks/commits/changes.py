@@ -16,8 +16,8 @@ from benchmarks.commits import probe
 from benchmarks.commits.cluster import ROOT, Servers
 from benchmarks.common import results
 from paramserver.consensus.core.interface import NodeId
-from paramserver.lab.patience import Patience
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.patience import Patience
 
 COMMITS_BETWEEN = 50
 """Of the probe, before the next kill or transfer."""

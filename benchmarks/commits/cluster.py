@@ -17,10 +17,10 @@ from typing import Any
 import grpc
 
 from benchmarks.commits import wire
-from paramserver.lab.patience import Patience
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child, completed
 from paramserver.net.channels import open_channel
+from paramserver.processes.child import Child, completed
+from paramserver.processes.patience import Patience
+from paramserver.processes.ports import ReservedPorts
 
 ROOT = Path(__file__).resolve().parents[2]
 READY_TIMEOUT_S = 30.0

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.peers.pysyncobj import addresses
-from paramserver.lab.patience import Patience
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.patience import Patience
 
 NODE = Path(__file__).with_name("pysyncobj_node.py")
 POLL_S = 0.1

@@ -11,7 +11,7 @@ from benchmarks.diloco import environment
 from benchmarks.diloco.events import Event, told
 from benchmarks.diloco.size import Size
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.worker.bundled.data import digits
 
 WORKERS, LOCAL_STEPS = 2, 20

@@ -20,7 +20,7 @@ from benchmarks.diloco.crew_ours import Ours
 from benchmarks.diloco.crew_torchft import DEFAULTS, EQUAL, Torchft
 from benchmarks.diloco.size import Size
 from paramserver.lab.cluster import wait_for
-from paramserver.lab.errors import DeadlinePassed
+from paramserver.processes.errors import DeadlinePassed
 
 WORKERS = 3
 LOCAL_STEPS, PACE_S = 10, 0.15

@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 
 from benchmarks.diloco.environment import PYTHON
 from benchmarks.diloco.events import LOADED, Event, told
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 MODEL = "run"
 START_S = 240.0

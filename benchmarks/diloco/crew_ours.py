@@ -10,7 +10,7 @@ from typing import Any
 import paramserver
 from benchmarks.diloco.crew import MODEL, Crew, Plan, Worker
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.worker.environment import AUTO, TRANSPORT
 
 GRACE_S = 1.0

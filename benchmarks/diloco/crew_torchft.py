@@ -11,8 +11,8 @@ from typing import Any
 from benchmarks.diloco.crew import START_S, Crew, Plan, Worker
 from benchmarks.diloco.environment import PYTHON
 from benchmarks.diloco.events import LOADED
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 
 DEFAULTS = {"heartbeat_timeout_ms": 5_000, "join_timeout_ms": 60_000, "quorum_retries": 0, "connect_timeout_s": 60}
 """The defaults of the command `torchft_lighthouse` and of `Manager`."""

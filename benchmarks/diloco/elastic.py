@@ -15,7 +15,7 @@ from benchmarks.diloco.member import LOCAL_STEPS, WORKERS
 from benchmarks.diloco.size import Size
 from benchmarks.diloco.team import END_S, ROUND_S, Team, worst_ms
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 GRACE_S = 1.0
 EXAMPLE = Path(__file__).parents[2] / "examples/diloco_numpy.py"

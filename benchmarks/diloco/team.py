@@ -17,7 +17,7 @@ import paramserver
 from benchmarks.diloco.events import Event, told
 from benchmarks.diloco.member import WORKERS
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 START_S = 120.0
 ROUND_S = 600.0

@@ -18,7 +18,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.lines import LineClient, SocketFolder
 from paramserver.lab.links.conditions import Condition
 from paramserver.lab.links.control import READY_TIMEOUT_S
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.environment import GRPC
 
 WORKERS = 4

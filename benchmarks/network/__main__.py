@@ -17,8 +17,8 @@ from benchmarks.common.machine import machine, versions
 from benchmarks.common.results import save
 from benchmarks.network import disturbances, steps, training
 from benchmarks.peers.environment import Unavailable, version
-from paramserver.lab.errors import LabError
 from paramserver.lab.hosts import unavailable
+from paramserver.processes.errors import ProcessError
 
 PARTS = {**training.PARTS, **training.MUON_PARTS, **steps.PARTS, "disturbances": disturbances.measure}
 
@@ -48,7 +48,7 @@ def main(arguments: list[str]) -> int:
     for name in options.only:
         try:
             rows = result["parts"][name] = PARTS[name]()
-        except LabError as error:
+        except ProcessError as error:
             print(f"Part {name} failed: {error}", file=sys.stderr)
             return 2
         print(*map(json.dumps, rows), sep="\n", flush=True)

@@ -26,9 +26,9 @@ from benchmarks.network.node import TIMEOUT_S
 from benchmarks.peers.environment import interpreter
 from paramserver.admin import certificates
 from paramserver.lab.cluster import PARAMSERVER, wait_for
-from paramserver.lab.errors import Died, NotReady
 from paramserver.lab.hosts import INTERFACE, Hosts
-from paramserver.lab.processes import tied
+from paramserver.processes.child import tied
+from paramserver.processes.errors import Died, NotReady
 
 FOLLOWERS = 2
 PACED_SHARE = 0.94

@@ -14,9 +14,9 @@ from pathlib import Path
 import grpc
 
 from benchmarks.peers.environment import Unavailable
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
 from paramserver.net.channels import open_channel
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 
 PUT = "/etcdserverpb.KV/Put"
 STATUS = "/etcdserverpb.Maintenance/Status"

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Self
 
 from benchmarks.pushpull.trees import Tree
-from paramserver.lab.patience import Patience
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.patience import Patience
 
 START_TIMEOUT_S = 60.0
 

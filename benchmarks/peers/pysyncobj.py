@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 
 
 def addresses(nodes: int) -> list[tuple[str, str]]:

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.peers.environment import Unavailable, version
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 INSTALL = "apt-get install --no-install-recommends redis-server"
 START_TIMEOUT_S = 120.0

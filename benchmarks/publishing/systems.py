@@ -11,9 +11,9 @@ from benchmarks.peers import redis as peer_redis
 from benchmarks.peers.environment import interpreter
 from benchmarks.publishing.orders import give, told
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
 from paramserver.lab.usage import cpu_s
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 
 NODE = "benchmarks.publishing.node"
 TIMEOUT_S = 300.0

@@ -21,7 +21,7 @@ from benchmarks.pushpull.peers.known import PEERS, PLAIN
 from benchmarks.pushpull.system import System
 from benchmarks.pushpull.trees import available_bytes
 from benchmarks.pushpull.turns import Effort, Turns, interleaved
-from paramserver.lab.errors import LabError
+from paramserver.processes.errors import ProcessError
 
 MEMORY_SHARE = 0.75
 """Of what is available, for all that runs side by side."""
@@ -119,7 +119,7 @@ def side_by_side(
                 found.missing[f"{name} {what}"] = str(why)
                 if name == "paramserver":
                     return None, []
-            except (SystemFailed, LabError) as error:
+            except (SystemFailed, ProcessError) as error:
                 if name == "paramserver":
                     raise
                 found.missing[f"{name} {what}"] = str(error)

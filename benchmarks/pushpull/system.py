@@ -11,7 +11,7 @@ from pathlib import Path
 from benchmarks.peers.processes import Processes, SystemFailed
 from benchmarks.pushpull import pacing
 from benchmarks.pushpull.case import Case
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 FIRST_STEP_TIMEOUT_S = 120.0
 

@@ -18,8 +18,8 @@ from benchmarks.peers.processes import SystemFailed
 from benchmarks.pushpull import pacing
 from benchmarks.pushpull.system import FIRST_STEP_TIMEOUT_S, System
 from benchmarks.pushpull.trees import machine_busy_s, peak_bytes
-from paramserver.lab.patience import Patience
 from paramserver.lab.usage import cpu_s as cpu_s_of
+from paramserver.processes.patience import Patience
 
 WARM_UP_MB = 1280
 """Pushed by each rank before anything counts: the first segments of our log are made and zeroed, later ones are

@@ -18,7 +18,7 @@ from typing import Any
 from benchmarks.recipe.settings import Settings
 from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
 from paramserver.lab.hosts import INTERFACE, Hosts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 TIMEOUT_S = 600.0
 LAUNCH_FLAGS = ("--max-restarts", "100", "--grace", "1")

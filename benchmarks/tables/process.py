@@ -17,7 +17,7 @@ import numpy as np
 
 from benchmarks.common.results import ROOT
 from benchmarks.tables import workload
-from paramserver.lab.processes import tied
+from paramserver.processes.child import tied
 
 SERVER = -1
 """In place of a rank."""

@@ -19,7 +19,7 @@ from benchmarks.tables.process import SERVER, Process
 from benchmarks.tables.workload import BATCH
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 
 OURS = "ours"
 CLASSES = {

@@ -87,7 +87,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
     from paramserver.lab.chaos.result import to_json
     from paramserver.lab.chaos.run import ChaosOptions, run_chaos
     from paramserver.lab.chaos.table import markdown
-    from paramserver.lab.errors import LabError
+    from paramserver.processes.errors import ProcessError
 
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # gRPC's own lines would stand between ours
     plan = _plan(values, [])
@@ -117,7 +117,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
                 hosts=hosts,
             )
             result = run_chaos(options, tell)
-    except LabError as error:
+    except ProcessError as error:
         raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
     shown = "\n".join(chaos_summary.lines(result)) if stream.isatty() else markdown(result)
     print(shown, file=stream, flush=True)

@@ -35,8 +35,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "check-gpu")
     import torch
 
-    from paramserver.lab.errors import LabError
     from paramserver.lab.gpu_check import check
+    from paramserver.processes.errors import ProcessError
 
     device = torch.device("cuda", values["device"] or 0)
     if device.index >= (count := torch.cuda.device_count()):
@@ -46,7 +46,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         )
     try:
         found = dict(check(device))
-    except LabError as error:
+    except ProcessError as error:
         raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
     ok, name = not any(found.values()), torch.cuda.get_device_name(device)
     if values["json"]:

@@ -1,4 +1,4 @@
-"""`paramserver demo`: runs `paramserver.lab.demo`, and shows it.
+"""`paramserver demo`: runs `paramserver.lab.demos.steps`, and shows it.
 
 With --json the last line of standard output is one object with the figures, and the text for people goes to standard
 error.
@@ -21,9 +21,9 @@ from paramserver.cli.show import Facts, Screen, box, screen
 
 if TYPE_CHECKING:
     from paramserver.lab.cluster import Cluster
-    from paramserver.lab.demo import DemoOptions, DemoOutcome, Progress
-    from paramserver.lab.rounds_demo import RoundsOutcome, RoundsProgress
-    from paramserver.lab.verdict import FaultFigure, RunResult
+    from paramserver.lab.demos.rounds import RoundsOutcome, RoundsProgress
+    from paramserver.lab.demos.steps import DemoOptions, DemoOutcome, Progress
+    from paramserver.lab.demos.verdict import FaultFigure, RunResult
 
 DESCRIPTION = """\
 Start three servers and two workers on this machine and train a network on handwritten digits. During training, kill
@@ -78,9 +78,9 @@ RUNS = {
 
 
 def run(values: flags.Values, problems: list[str], tamper: Callable[[RunResult], RunResult] | None = None) -> int:
-    """`tamper`: see `paramserver.lab.demo.run_demo`."""
-    from paramserver.lab.demo import run_demo
-    from paramserver.lab.errors import LabError
+    """`tamper`: see `paramserver.lab.demos.steps.run_demo`."""
+    from paramserver.lab.demos.steps import run_demo
+    from paramserver.processes.errors import ProcessError
 
     if values["tables"]:
         return demo_tables.run(values, problems)
@@ -94,14 +94,14 @@ def run(values: flags.Values, problems: list[str], tamper: Callable[[RunResult],
     with screen(stream, plain=values["plain"]) as shown:
         try:
             outcome = run_demo(options, DemoScreen(shown), tamper)
-        except LabError as error:
+        except ProcessError as error:
             raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
     return tell(outcome, stream, plain=values["plain"], as_json=values["json"])
 
 
 def options_of(values: flags.Values, problems: list[str]) -> DemoOptions:
     """Adds to `problems` what is wrong with the flags together."""
-    from paramserver.lab.demo import DemoOptions
+    from paramserver.lab.demos.steps import DemoOptions
 
     folder = _folder(values, problems)
     options = DemoOptions(
@@ -135,8 +135,8 @@ def _folder(values: flags.Values, problems: list[str]) -> Path | None:
 
 
 def _run_rounds(values: flags.Values, problems: list[str]) -> int:
-    from paramserver.lab.errors import LabError
-    from paramserver.lab.rounds_demo import RoundsOptions, run_rounds_demo
+    from paramserver.lab.demos.rounds import RoundsOptions, run_rounds_demo
+    from paramserver.processes.errors import ProcessError
 
     problems += [f"--{one} cannot be used with --rounds" for one in WITHOUT_ROUNDS if one in values.given]
     options = RoundsOptions(
@@ -153,7 +153,7 @@ def _run_rounds(values: flags.Values, problems: list[str]) -> int:
     with screen(stream, plain=values["plain"]) as shown:
         try:
             outcome = run_rounds_demo(options, RoundsScreen(shown))
-        except LabError as error:
+        except ProcessError as error:
             raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
     return tell_rounds(outcome, stream, plain=values["plain"], as_json=values["json"])
 

@@ -1,4 +1,4 @@
-"""`paramserver demo --tables`: runs `paramserver.lab.tables_demo`, and shows it."""
+"""`paramserver demo --tables`: runs `paramserver.lab.demos.tables`, and shows it."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from paramserver.cli.protocol import server_flags
 from paramserver.cli.show import Facts, Screen, box, screen
 
 if TYPE_CHECKING:
-    from paramserver.lab.tables_demo import TablesOutcome
+    from paramserver.lab.demos.tables import TablesOutcome
 
 OTHER_FLAGS = ("rounds", "mode", "staleness", "model", "margin", "codec", "transport")
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
-    from paramserver.lab.errors import LabError
-    from paramserver.lab.tables_demo import ACCURACY_MIN, TablesOptions, run_tables_demo
+    from paramserver.lab.demos.tables import ACCURACY_MIN, TablesOptions, run_tables_demo
+    from paramserver.processes.errors import ProcessError
 
     problems += [f"--{one} cannot be used with --tables" for one in OTHER_FLAGS if one in values.given]
     folder = Path(values["folder"]) if values["folder"] else None
@@ -42,7 +42,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     with screen(stream, plain=values["plain"]) as shown:
         try:
             outcome = run_tables_demo(options, _Reporter(shown, options.steps))
-        except LabError as error:
+        except ProcessError as error:
             raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
     return tell(outcome, stream, plain=values["plain"], as_json=values["json"])
 

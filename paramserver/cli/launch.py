@@ -114,7 +114,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.cli.launcher.children import interruptible
     from paramserver.cli.launcher.job import Job
     from paramserver.cli.launcher.plan import JobPlan, launch_id
-    from paramserver.lab.ports import ReservedPorts
+    from paramserver.processes.ports import ReservedPorts
 
     with ExitStack() as stack:
         servers, sessions = _own_servers(values, place, stack), values["session_dir"]

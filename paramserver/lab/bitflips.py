@@ -17,10 +17,10 @@ from paramserver.consensus.storage.inspection import recorded_snapshots
 from paramserver.consensus.storage.snapshots import CHUNK_BYTES, HEADER, snapshot_path
 from paramserver.consensus.storage.wal.recovery import read_log
 from paramserver.consensus.storage.wal.segments import segment_path
-from paramserver.lab.errors import LabError
+from paramserver.processes.errors import ProcessError
 
 
-class NothingToFlip(LabError):
+class NothingToFlip(ProcessError):
     """There is no such record or file in the folder."""
 
 
@@ -81,7 +81,7 @@ def bitflip_snapshot(data_folder: str | Path, draws: random.Random) -> Flip:
 def _stopped(data_folder: str | Path) -> str:
     folder = str(data_folder)
     if in_use(folder):
-        raise LabError(f"a server runs on {folder}", "stop it first")
+        raise ProcessError(f"a server runs on {folder}", "stop it first")
     return folder
 
 

@@ -24,15 +24,15 @@ from types import TracebackType
 from typing import TypeVar
 
 from paramserver.admin import status as snapshots
-from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.lab.faults import NodeFaults
 from paramserver.lab.host_links import HostLinks
 from paramserver.lab.hosts import Hosts
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
-from paramserver.lab.patience import Patience
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child, completed
+from paramserver.processes.child import Child, completed
+from paramserver.processes.errors import DeadlinePassed, ProcessError
+from paramserver.processes.patience import Patience
+from paramserver.processes.ports import ReservedPorts
 
 T = TypeVar("T")
 
@@ -209,7 +209,7 @@ class Cluster:
         server.start()
         self.wait_for(lambda: WAITING in server.output() or not server.running, f"{server.name} to wait")
         if not server.running:
-            raise LabError(f"{server.name} ended with {server.code}", f"log {server.log}:\n{server.last_words()}")
+            raise ProcessError(f"{server.name} ended with {server.code}", f"log {server.log}:\n{server.last_words()}")
         return self.addresses[node]
 
     def retire(self, node: int) -> None:
@@ -291,11 +291,11 @@ class Cluster:
         return [self.start_worker(one) for one in options]
 
     def await_workers(self, timeout_s: float) -> None:
-        """Wait until all have ended. Raises LabError, with the end of its log, for the first that failed."""
+        """Wait until all have ended. Raises ProcessError, with the end of its log, for the first that failed."""
         for worker in self.workers.values():
             code = worker.wait(timeout_s)
             if code != 0:
-                raise LabError(f"{worker.name} ended with {code}", f"log {worker.log}:\n{worker.last_words()}")
+                raise ProcessError(f"{worker.name} ended with {code}", f"log {worker.log}:\n{worker.last_words()}")
 
     def start_child(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> Child:
         """Start any other process, such as a benchmark's load. Its log is in the folder, and it ends with the

@@ -15,8 +15,8 @@ import grpc
 import paramserver
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.errors import DeadlinePassed, LabError
 from paramserver.net.identity import ClusterIdentity
+from paramserver.processes.errors import DeadlinePassed, ProcessError
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
 from paramserver.wire.block_runs import shard_blocks
 
@@ -97,7 +97,7 @@ def find_model(answers: tuple[status.Answer, ...], name: str) -> status.ModelSna
         for model in node.models:
             if model.name == name:
                 return model
-    raise LabError(f"no server knows a model {name!r}", "did the workers create it? see their logs")
+    raise ProcessError(f"no server knows a model {name!r}", "did the workers create it? see their logs")
 
 
 def _settled(cluster: Cluster, model_name: str, version: int) -> bool:
@@ -145,5 +145,5 @@ def _pull(
                     found[frame.header.block] = bytes(frame.payload)
         except grpc.RpcError as error:
             details = error.details() if isinstance(error, grpc.Call) else str(error)
-            raise LabError(f"node {node.node} did not serve its blocks of group {group}: {details}") from None
+            raise ProcessError(f"node {node.node} did not serve its blocks of group {group}: {details}") from None
     return found

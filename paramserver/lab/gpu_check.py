@@ -42,7 +42,7 @@ CASES = (
 
 
 def check(device: torch.device) -> Iterator[tuple[str, str]]:
-    """Yields the name of each case and its problem, which is empty if it passed. Raises LabError."""
+    """Yields the name of each case and its problem, which is empty if it passed. Raises ProcessError."""
     with Cluster(1) as cluster:
         for number, case in enumerate(CASES):
             try:

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Self
 
-from paramserver.lab.errors import LabError
+from paramserver.processes.errors import ProcessError
 
 HOSTS_MAX = 250
 INTERFACE = "eth0"
@@ -34,7 +34,7 @@ _CLONE_NEWNET = 0x40000000
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
 
 
-class HostsUnavailable(LabError):
+class HostsUnavailable(ProcessError):
     """This machine or this user cannot create hosts."""
 
 

@@ -16,7 +16,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
-from paramserver.lab.errors import LabError
+from paramserver.processes.errors import ProcessError
 
 ASK_TIMEOUT_S = 10.0
 PATH_BYTES_MAX = 107
@@ -31,14 +31,14 @@ class LineClient:
         self._what = what
 
     def ask(self, request: dict[str, Any], timeout_s: float = ASK_TIMEOUT_S) -> dict[str, Any]:
-        """The answer. Raises `LabError` if there is none, or if it is a refusal."""
+        """The answer. Raises `ProcessError` if there is none, or if it is a refusal."""
         try:
             line = self._exchange(json.dumps(request).encode() + b"\n", timeout_s)
         except OSError as error:
-            raise LabError(f"{self._what} does not answer: {error}", f"its socket: {self.path}") from None
+            raise ProcessError(f"{self._what} does not answer: {error}", f"its socket: {self.path}") from None
         answer = json.loads(line)
         if not answer.pop("ok", False):
-            raise LabError(f"{self._what} refuses {request.get('op')}: {answer.get('error')}", "see its log")
+            raise ProcessError(f"{self._what} refuses {request.get('op')}: {answer.get('error')}", "see its log")
         return dict(answer)
 
     def _exchange(self, line: bytes, timeout_s: float) -> bytes:

@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 
 from paramserver.cli import main
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 
 PARAMSERVER = (sys.executable, "-m", "paramserver")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 from paramserver.server.config import NodeConfig
 
 GOOD = {"node": 1, "members": {1: "127.0.0.1:7001", 2: "127.0.0.1:7002", 3: "127.0.0.1:7003"}, "data_dir": "data"}

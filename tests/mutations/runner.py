@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from paramserver.lab.patience import Patience
+from paramserver.processes.patience import Patience
 from tests.mutations import catalogue
 from tests.mutations.catalogue import Mutation
 

@@ -18,11 +18,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from paramserver.lab import patience
 from paramserver.lab.chaos import nemesis
 from paramserver.lab.chaos.plan import Entry, Plan
 from paramserver.lab.chaos.result import ChaosResult
 from paramserver.lab.chaos.run import ChaosOptions, run_chaos
+from paramserver.processes import patience
 
 ROOT = Path(__file__).resolve().parents[2]
 MUTATION = "PARAMSERVER_TEST_MUTATION"

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from paramserver.lab.chaos.reference import ONE_THREAD
-from paramserver.lab.processes import Process, spawn, tied
 from paramserver.numerics import kernels
+from paramserver.processes.child import Process, spawn, tied
 
 ROOT = Path(__file__).resolve().parents[2]
 MODULES = ("paramserver", "benchmarks.", "tests.process.")
@@ -104,7 +104,7 @@ class Forks:
         self._started = 0
 
     def spawn(self, command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
-        """In place of `paramserver.lab.processes.spawn`."""
+        """In place of `paramserver.processes.child.spawn`."""
         ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
         usual = environment.items() <= USUAL.items()
         lasting = threading.current_thread() is threading.main_thread()  # a fork server ends with its parent thread

@@ -16,8 +16,8 @@ import numpy as np
 from paramserver.admin import status
 from paramserver.common.checksum import crc32c
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.patience import Patience
 from paramserver.net.channels import open_channel
+from paramserver.processes.patience import Patience
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 

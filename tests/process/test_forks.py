@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.lab import processes
 from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
-from paramserver.lab.processes import Child
+from paramserver.processes import child as processes
+from paramserver.processes.child import Child
 from tests.process.forks import ROOT, Forks
 from tests.process.small import SMALL
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from paramserver.lab.cluster import wait_for
-from paramserver.lab.errors import DeadlinePassed, Died, NotReady
-from paramserver.lab.patience import Patience
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.errors import DeadlinePassed, Died, NotReady
+from paramserver.processes.patience import Patience
+from paramserver.processes.ports import ReservedPorts
 
 # Says `ready`, then waits for a signal; SIGTERM ends it with 7.
 POLITE = (
@@ -108,7 +108,7 @@ def test_deadline_names_what_was_awaited() -> None:
 def test_no_child_outlives_its_parent(tmp_path: Path, end: signal.Signals | None) -> None:
     code = (
         "import sys, time, pathlib\n"
-        "from paramserver.lab.processes import Child\n"
+        "from paramserver.processes.child import Child\n"
         f"one = Child('c', (sys.executable, '-c', {POLITE!r}), pathlib.Path({str(tmp_path / 'c.log')!r}))\n"
         "one.start(); one.await_line('ready', 60); print(one.pid, flush=True)\n"
     )

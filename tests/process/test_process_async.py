@@ -20,7 +20,7 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.process import raw_client
 from tests.process.small import SMALL

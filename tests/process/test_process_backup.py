@@ -21,10 +21,10 @@ from paramserver.admin import backup, certificates
 from paramserver.admin.requests import Admin, Refused
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
 from paramserver.model.versions import part_name
 from paramserver.net.tls import ACCESS_TOKEN
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags
 from tests.process.training import PATIENT_S

@@ -26,8 +26,8 @@ import pytest
 import yaml
 
 from paramserver.lab.cluster import wait_for
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 PAGE = DEPLOY.parent / "docs" / "operate" / "deploy.md"

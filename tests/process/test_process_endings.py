@@ -11,7 +11,7 @@ import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 
 ROOT = Path(__file__).parents[2]

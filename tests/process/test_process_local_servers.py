@@ -21,8 +21,8 @@ import pytest
 from paramserver.cli import codes
 from paramserver.cli.launcher.children import RESTARTS_MAX
 from paramserver.cli.launcher.servers import STATE_FILE
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import tied
+from paramserver.processes.child import tied
+from paramserver.processes.ports import ReservedPorts
 
 PARAMSERVER = (sys.executable, "-m", "paramserver")
 ENVIRONMENT = {

@@ -20,7 +20,7 @@ import paramserver
 from paramserver import aio, errors
 from paramserver.admin.requests import Admin
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.worker.cluster.locks import list_locks
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM

@@ -14,8 +14,8 @@ import pytest
 import paramserver
 from paramserver.admin.status import ask_all, leaders
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 

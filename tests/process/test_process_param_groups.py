@@ -13,8 +13,8 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
 from paramserver.model.spec import TensorSpec
+from paramserver.processes.child import Child
 from paramserver.worker.local_steps.opening import open_model
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM

@@ -15,7 +15,7 @@ from paramserver.admin.status import reached
 from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.lab.cluster import WAITING, Cluster, ServerOptions
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 

@@ -15,7 +15,7 @@ from paramserver.admin.requests import Admin
 from paramserver.errors import InvalidArgument
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from tests.process.test_process_membership import do, homes
 from tests.process.training import CALM, PATIENT_S, Training
 

@@ -19,8 +19,8 @@ import pytest
 import paramserver
 from paramserver.common.errors import Refusal
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 from paramserver.wire.frames import PushKind
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.types.tensors import Tensors

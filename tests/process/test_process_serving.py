@@ -20,8 +20,8 @@ import pytest
 import paramserver
 from paramserver.cli import codes, entry
 from paramserver.lab.cluster import Cluster, wait_for
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.bundled.data import digits
 from paramserver.worker.bundled.training.mlp import Mlp
 from tests.process.small import SMALL

@@ -16,8 +16,8 @@ from paramserver.admin import certificates
 from paramserver.admin.requests import Admin
 from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
-from paramserver.lab.ports import ReservedPorts
 from paramserver.net.tls import ACCESS_TOKEN
+from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 from tests.process.test_process_serving import await_ready, posted, serve
 from tests.process.test_process_tls import CLIENT, HOST, environment, files, flags

@@ -10,7 +10,7 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.worker.api.model import steps_of
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.transport.this_host import on_this_host

@@ -12,7 +12,7 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from tests.process import table_training
 from tests.process.small import SMALL
 from tests.process.step_gate import StepGate

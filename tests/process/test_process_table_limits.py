@@ -11,7 +11,7 @@ import paramserver
 from paramserver import errors
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM
 

@@ -16,7 +16,7 @@ import paramserver
 from paramserver import errors
 from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 from tests.process.test_process_serving import await_ready, posted
 from tests.process.test_process_tables import ONES, ones, opened, table

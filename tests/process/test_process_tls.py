@@ -21,10 +21,10 @@ import pytest
 import paramserver
 from paramserver.admin import certificates, status
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
 from paramserver.net.channels import open_channel
 from paramserver.net.tls import ENVIRONMENT, Tls, certificates_of
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 from paramserver.server.security.clock import READ_CLOCK
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.transport.pull_lanes import PullLane

@@ -20,10 +20,10 @@ import paramserver
 from paramserver.admin import certificates
 from paramserver.admin.requests import Admin, Refused
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
 from paramserver.net.channels import open_channel
 from paramserver.net.tls import ACCESS_TOKEN, Tls, certificates_of
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 from paramserver.server.config import TOKEN_TRUST_MS_MIN
 from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb

@@ -14,7 +14,7 @@ import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.worker import Model
 from tests.process.small import SMALL
 

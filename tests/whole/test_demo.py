@@ -17,11 +17,11 @@ import pytest
 from paramserver.cli import main
 from paramserver.cli.demo import RoundsScreen, tell, tell_rounds
 from paramserver.cli.show import PlainScreen
-from paramserver.lab import demo
-from paramserver.lab.demo import DemoOptions, DemoOutcome
-from paramserver.lab.processes import tied
-from paramserver.lab.rounds_demo import RoundsOptions, run_rounds_demo
-from paramserver.lab.verdict import RunResult
+from paramserver.lab.demos import steps as demo
+from paramserver.lab.demos.rounds import RoundsOptions, run_rounds_demo
+from paramserver.lab.demos.steps import DemoOptions, DemoOutcome
+from paramserver.lab.demos.verdict import RunResult
+from paramserver.processes.child import tied
 
 pytestmark = pytest.mark.timeout(300)  # two trainings a run, also on a machine that is busy with others
 OPTIONS = DemoOptions(steps=150, margin=5, accuracy_min=0.9, timeout_s=140.0)

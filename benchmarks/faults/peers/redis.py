@@ -9,8 +9,8 @@ from benchmarks.peers import redis
 from benchmarks.peers.environment import interpreter
 from benchmarks.peers.processes import SystemFailed
 from benchmarks.peers.redis import ask, says
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 
 NODE = "benchmarks.faults.peers.redis_node"
 PRIMARY = "drill"

@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks.faults.peers import ledger
 from benchmarks.faults.peers.judge import Watched
 from benchmarks.peers.processes import Processes
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 KILL_SERVER, PAUSE_SERVER, KILL_WORKER = "kill_server", "pause_server", "kill_worker"
 KINDS = (KILL_SERVER, PAUSE_SERVER, KILL_WORKER)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from benchmarks.faults.peers.ledger import CHECKPOINT_EVERY
 from benchmarks.faults.peers.system import KILL_SERVER, KILL_WORKER, Peer, Supervised
 from benchmarks.peers.environment import interpreter, version
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 
 NODE = "benchmarks.faults.peers.torch_rpc_node"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from benchmarks.peers.environment import Unavailable, interpreter, version
 from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.system import System
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 
 
 class Gloo(System):

@@ -6,7 +6,7 @@ from benchmarks.peers import redis
 from benchmarks.peers.environment import interpreter
 from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.system import System
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 
 FLAGS = (*redis.IN_MEMORY, "--repl-backlog-size", "64mb", "--repl-timeout", "3600")
 """The timeout is long because both servers are paused while other systems have their turn."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.system import System
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 
 REPLICAS = 3
 

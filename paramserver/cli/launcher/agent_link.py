@@ -22,7 +22,7 @@ from paramserver.cli.launcher.job import TICK_S, Job
 from paramserver.cli.launcher.machines import Place
 from paramserver.cli.launcher.plan import JobPlan, launch_id
 from paramserver.cli.launcher.workers import READ_BYTES, how_it_ended
-from paramserver.lab.processes import tied
+from paramserver.processes.child import tied
 
 RELEASE_S = 3.0
 """How long a launcher that is stopping waits for its agent to release the node rank."""

@@ -18,8 +18,8 @@ from paramserver.cli import codes
 from paramserver.cli.codes import CommandError
 from paramserver.cli.launcher.job import STOPPING, WARNINGS
 from paramserver.cli.launcher.workers import how_it_ended
-from paramserver.lab.errors import LabError
-from paramserver.lab.processes import TERMINATE_TIMEOUT_S, Child
+from paramserver.processes.child import TERMINATE_TIMEOUT_S, Child
+from paramserver.processes.errors import ProcessError
 
 RESTARTS_MAX = 10
 """Per server and launch."""
@@ -95,7 +95,7 @@ class Servers:
             server.interrupt()
             try:
                 server.wait(TERMINATE_TIMEOUT_S)
-            except LabError:
+            except ProcessError:
                 server.kill()
 
     def _relay_sigterm(self, server: Child) -> None:

@@ -18,7 +18,7 @@ from paramserver.cli.launcher.children import Servers, shielded
 from paramserver.cli.launcher.job import Job
 from paramserver.cli.launcher.machines import Place
 from paramserver.cli.launcher.servers import STATE_FILE
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.server.catalogue.bootstrap import GROWTH_SERVERS
 
 REPLICAS = 3

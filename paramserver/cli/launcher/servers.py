@@ -1,7 +1,7 @@
 """The three loopback servers of `paramserver launch --local-servers DIR`.
 
 Invariants: nothing is written to a directory unless it is empty or holds the state file of an earlier launch; one
-launcher at a time runs a cluster; no server outlives this process (see `paramserver.lab.processes`). Starts no thread
+launcher at a time runs a cluster; no server outlives this process (see `paramserver.processes.child`). Starts no thread
 and does not import gRPC, because the launcher forks its workers.
 """
 
@@ -23,9 +23,9 @@ from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.launcher.children import Servers, shielded
 from paramserver.cli.launcher.job import Job
 from paramserver.cli.launcher.workers import how_it_ended
-from paramserver.lab.errors import LabError
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.errors import ProcessError
+from paramserver.processes.ports import ReservedPorts
 
 NODES = 3
 READY_TIMEOUT_S = 300.0
@@ -123,7 +123,7 @@ class LocalServers:
         for node, server in self._servers.items():
             try:
                 server.await_line(f"ready node={node} ", READY_TIMEOUT_S, unless=lambda: failed() is not None)
-            except LabError:
+            except ProcessError:
                 culprit = failed() or server
                 event = (
                     f"was not ready in {READY_TIMEOUT_S:g} s" if culprit.code is None else how_it_ended(culprit.code)

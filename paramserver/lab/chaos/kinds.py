@@ -18,7 +18,7 @@ from enum import StrEnum
 from typing import TypeAlias
 
 from paramserver.lab.chaos.scene import Draw, Scene
-from paramserver.lab.errors import LabError
+from paramserver.processes.errors import ProcessError
 
 Injection: TypeAlias = Generator[str, None, None]
 """Injects, yields what it struck, and takes it back when it is resumed."""
@@ -113,7 +113,7 @@ def absent(name: str, *, rows: tuple[int, ...], why_not: str) -> None:
     """A kind with a name that can't be run yet: plans leave it out and say so, and injecting it is refused."""
 
     def never(_scene: Scene, _draw: Draw) -> Injection:
-        raise LabError(f"{name} cannot be run: {why_not}")
+        raise ProcessError(f"{name} cannot be run: {why_not}")
         yield ""  # a generator like the others
 
     _register.add(

@@ -18,9 +18,9 @@ from paramserver.lab.chaos.lines import LineTail
 from paramserver.lab.chaos.observed import Digests, ErrorSeen, Observed, Read, Refusal, Worker
 from paramserver.lab.chaos.plan import Plan
 from paramserver.lab.cluster import Cluster, WorkerOptions, record_file
-from paramserver.lab.errors import LabError
-from paramserver.lab.patience import Patience
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.errors import ProcessError
+from paramserver.processes.patience import Patience
 
 DIGITS = "digits"
 COUNTING = counting.MODEL
@@ -175,15 +175,15 @@ class Load:
             time.sleep(POLL_S)
 
     def check(self) -> None:
-        """Raises LabError for a process that ended and was not killed."""
+        """Raises ProcessError for a process that ended and was not killed."""
         for one in self.ranks:
             if not one.process.running and one.process.code != -9:
-                raise LabError(
+                raise ProcessError(
                     f"{one.load} rank {one.rank} ended with {one.process.code}",
                     f"log {one.process.log}; its last words:\n{one.process.last_words()}",
                 )
         if self.reader is not None and not self.reader.running and self.reader.code != -9:
-            raise LabError(f"the reader ended with {self.reader.code}", self.reader.last_words())
+            raise ProcessError(f"the reader ended with {self.reader.code}", self.reader.last_words())
 
 
 def _module(name: str) -> list[str]:

@@ -26,8 +26,8 @@ from paramserver.lab.chaos.scene import Scene
 from paramserver.lab.chaos.schedule import Planned, StagePlan
 from paramserver.lab.chaos.verdict import DURING_STEPS_MIN, Struck
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.errors import LabError
 from paramserver.lab.hosts import Hosts
+from paramserver.processes.errors import ProcessError
 
 SERVER_FLAGS = ("--snapshot-log-bytes-min", str(1 << 20), "--segment-bytes", str(8 << 20))
 """Snapshots and new segments come within seconds, so that faults meet them."""
@@ -97,12 +97,12 @@ def run_stage(
             try:
                 load.start()
                 _Nemesis(plan, cluster, load, run, struck).go(faults)
-            except LabError as error:
+            except ProcessError as error:
                 run.failed.append(f"{error.cause} ({error.hint})" if error.hint else error.cause)
             finally:
                 run.growth = sampler.stop()
                 load.stop()
-    except LabError as error:
+    except ProcessError as error:
         run.failed.append(f"{error.cause} ({error.hint})" if error.hint else error.cause)
     run.ended_s = time.monotonic()
     return run
@@ -122,7 +122,7 @@ class _Nemesis:
         margin = self._plan.margin
         try:
             if not self._load.await_steps(1, 0.0, FIRST_STEPS_S):
-                raise LabError(
+                raise ProcessError(
                     f"no step within {FIRST_STEPS_S:g} s of the start", f"logs are in {self._cluster.folder}"
                 )
             Scene(self._cluster, self._load).await_whole(SETTLE_S)
@@ -182,7 +182,7 @@ class _Nemesis:
             if not one.hang:
                 self._rest(one, planned.rest_s)
                 one.unseen = self._replicas.look()
-        except LabError as error:
+        except ProcessError as error:
             one.problem = f"{error.cause} ({error.hint})" if error.hint else error.cause
             self._run.failed.append(f"{kind.name} {planned.repetition} ({one.target or 'not injected'}): {one.problem}")
         self._load.look()
@@ -202,7 +202,7 @@ class _Nemesis:
         try:
             scene.heal_all()
             scene.await_whole(SETTLE_S)
-        except LabError as error:
+        except ProcessError as error:
             self._run.failed.append(f"given up: {error.cause}")
             return False
         self._mark()
@@ -240,5 +240,5 @@ class _Nemesis:
                 if len({copy.version for copy in copies.values()}) > 1:
                     return False
                 if len({copy.digest for copy in copies.values()}) > 1:
-                    raise LabError("replicas show one version and different digests", str(copies))
+                    raise ProcessError("replicas show one version and different digests", str(copies))
         return bool(models)

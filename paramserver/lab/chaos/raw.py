@@ -16,9 +16,9 @@ import numpy.typing as npt
 
 from paramserver.admin.status import CHANNEL_OPTIONS
 from paramserver.common.checksum import crc32c
-from paramserver.lab.patience import Patience
 from paramserver.net.channels import open_channel
 from paramserver.net.identity import ClusterIdentity, Metadata
+from paramserver.processes.patience import Patience
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 

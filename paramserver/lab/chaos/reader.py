@@ -20,7 +20,7 @@ from paramserver.common.checksum import digest
 from paramserver.lab.chaos import counted_rows, counting, raw
 from paramserver.lab.chaos.counting import Array
 from paramserver.lab.chaos.lines import Lines, LineTail
-from paramserver.lab.patience import Patience
+from paramserver.processes.patience import Patience
 from paramserver.worker.api.model import Model
 from paramserver.worker.api.model_tables import TableRows
 from paramserver.worker.errors import NotFound, ParameterServerError, Unavailable

@@ -18,8 +18,8 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from paramserver.lab.errors import LabError
-from paramserver.lab.processes import tied
+from paramserver.processes.child import tied
+from paramserver.processes.errors import ProcessError
 
 ONE_THREAD = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 
@@ -47,7 +47,7 @@ def _computed(seed: int, ranks: int, versions: set[int], network: str) -> dict[i
         check=False,
     )
     if done.returncode != 0:
-        raise LabError("the faultless run could not be computed", done.stderr.strip()[-500:])
+        raise ProcessError("the faultless run could not be computed", done.stderr.strip()[-500:])
     return {int(version): found for version, found in json.loads(done.stdout).items()}
 
 

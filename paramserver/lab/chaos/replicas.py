@@ -15,7 +15,7 @@ from paramserver.lab.chaos import counting, raw
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
 from paramserver.lab.chaos.observed import Counted, Digests
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.patience import Patience
+from paramserver.processes.patience import Patience
 
 CALL_S = 10.0
 ELECTION_S = 5.0

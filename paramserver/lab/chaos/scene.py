@@ -18,9 +18,9 @@ from paramserver.admin.requests import Admin, AdminError, ClusterView
 from paramserver.admin.stopped_groups import stopped
 from paramserver.lab.chaos.load import DIGITS, Load
 from paramserver.lab.cluster import CATALOGUE_GROUP, WAITING, Cluster
-from paramserver.lab.errors import DeadlinePassed, Died, LabError
 from paramserver.lab.final import find_model
-from paramserver.lab.patience import Patience
+from paramserver.processes.errors import DeadlinePassed, Died, ProcessError
+from paramserver.processes.patience import Patience
 
 T = TypeVar("T")
 BEHIND_MAX = 20
@@ -135,7 +135,7 @@ class Scene:
         try:
             self.admin().change(request)
         except AdminError as error:
-            raise LabError(error.cause, error.hint) from None
+            raise ProcessError(error.cause, error.hint) from None
 
     def insist(self, **fields: Any) -> None:
         """`wish`, again while it is refused: a node that was just struck has to answer first."""
@@ -143,7 +143,7 @@ class Scene:
         while True:
             try:
                 self.wish(**fields)
-            except LabError:
+            except ProcessError:
                 if patience.over:
                     raise
                 time.sleep(POLL_S)
@@ -154,7 +154,7 @@ class Scene:
         try:
             return self.admin(10.0).members()
         except AdminError as error:
-            raise LabError(error.cause, error.hint) from None
+            raise ProcessError(error.cause, error.hint) from None
 
     def until_view(self, condition: Callable[[ClusterView], bool], what: str) -> None:
         self.until(lambda: condition(self.view()), what)

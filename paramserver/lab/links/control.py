@@ -22,8 +22,8 @@ from typing import Any, TypeAlias
 
 from paramserver.lab.lines import LineClient, SocketFolder
 from paramserver.lab.links.conditions import CLEAR, CLOG, DROP, Condition
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.ports import ReservedPorts
 
 READY_TIMEOUT_S = 30.0
 Pair: TypeAlias = tuple[int, int]

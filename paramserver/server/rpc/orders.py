@@ -18,6 +18,7 @@ from paramserver.consensus.core.interface import Configuration, GroupId, Home, M
 from paramserver.consensus.runtime.interface import Committed, Refused, Transferred
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.state import ModelId
+from paramserver.server.hosting import Hosting
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups, Hosted, propose
@@ -27,7 +28,6 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 T = TypeVar("T")
 
-from paramserver.server.hosting import Hosting
 
 CHANGE_TIMEOUT_MS = 5_000
 """For a change of members to be committed. It may still be committed later."""

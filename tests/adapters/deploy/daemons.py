@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 

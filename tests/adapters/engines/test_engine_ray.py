@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 ROOT = Path(__file__).parents[3]
 WORKERS, STEPS = 2, 200

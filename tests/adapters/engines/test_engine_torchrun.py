@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 ROOT = Path(__file__).parents[3]
 STEPS = 60

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from paramserver.lab.cluster import Cluster, wait_for
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 
 BIN, APP = Path(sys.executable).parent, Path(__file__).parent / "app"
 NODES, ROUNDS, PATIENT_S = 3, 3, 400

@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 
 import paramserver
 from paramserver.errors import FailedPrecondition
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 ROOT = Path(__file__).parents[3]
 KILLED_AT = 6

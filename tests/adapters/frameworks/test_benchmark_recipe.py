@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from benchmarks.recipe import report
-from paramserver.lab.processes import completed
+from paramserver.processes.child import completed
 
 ROOT = Path(__file__).parents[3]
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 ROOT = Path(__file__).parents[3]
 JOB = str(Path(__file__).with_name("lightning_job.py"))

@@ -25,7 +25,7 @@ from safetensors.torch import load_file
 from benchmarks.common.gloo import exit_without_teardown
 from paramserver.errors import InvalidArgument
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.transformers import Trainer, TrainingArguments, fault_tolerant
 from tests.adapters.frameworks.test_transformers import ROOT, assert_close, history
 

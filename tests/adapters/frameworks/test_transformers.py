@@ -24,7 +24,7 @@ import paramserver.transformers
 from benchmarks.common.gloo import exit_without_teardown
 from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 from paramserver.transformers import Trainer, TrainingArguments
 from tests.adapters.new_process import new_process
 

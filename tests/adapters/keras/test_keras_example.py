@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.lab.processes import completed
+from paramserver.processes.child import completed
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples/keras_cnn.py")
 WAIT_S = 240.0

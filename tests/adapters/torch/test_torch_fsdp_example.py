@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.processes import completed
+from paramserver.processes.child import completed
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples/diloco_fsdp.py")
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]

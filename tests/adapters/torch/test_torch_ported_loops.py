@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import paramserver.torch
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
 
 PORTED = "PARAMSERVER_LAUNCH" in os.environ
 KILLS = {"gpt loss 3": 1, "gpt validation 4": 0, "timm loss 1/1": 1, "timm accuracy 1": 0, "finished": 1}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.pushpull.trees import MALLOC, Tree
-from paramserver.lab.patience import Patience
+from paramserver.processes.patience import Patience
 
 # The kernel counts CPU time in ticks: less than some of them may count as none.
 BUSY = "sum(range(5_000_000)); "

@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.cli import codes, main
 from paramserver.cli.demo import tell_rounds
-from paramserver.lab.rounds_demo import Happening, RoundsOutcome
+from paramserver.lab.demos.rounds import Happening, RoundsOutcome
 
 
 def test_other_bits_end_with_a_problem_and_an_exit_code(capsys: pytest.CaptureFixture[str]) -> None:

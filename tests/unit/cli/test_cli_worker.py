@@ -16,7 +16,7 @@ from paramserver.cli.entry import Command, run_command
 from paramserver.cli.recorder import Recorder
 from paramserver.cli.show import Facts, LiveScreen, PlainScreen, box, screen
 from paramserver.lab import records
-from paramserver.lab.demo import DemoOptions
+from paramserver.lab.demos.steps import DemoOptions
 from paramserver.numerics.codecs import Codec
 from paramserver.worker import errors
 from paramserver.worker.bundled.data.idx import BAD_ROWS

@@ -14,7 +14,7 @@ from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.recovery import read_log
 from paramserver.lab.bitflips import NothingToFlip, bitflip_snapshot, bitflip_wal
-from paramserver.lab.errors import LabError
+from paramserver.processes.errors import ProcessError
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import Disk
 from tests.storage.logs import append
@@ -92,7 +92,7 @@ def test_a_flip_in_a_snapshot_hits_its_content_and_is_found(folder: str) -> None
 
 def test_a_folder_in_use_and_one_without_entries_are_refused(folder: str, tmp_path: Path) -> None:
     lock = DirectoryLock(folder)
-    with pytest.raises(LabError, match="a server runs on"):
+    with pytest.raises(ProcessError, match="a server runs on"):
         bitflip_wal(folder, random.Random(0))
     lock.release()
     with pytest.raises(NothingToFlip, match="no durable, committed entry"):

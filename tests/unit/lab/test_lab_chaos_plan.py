@@ -13,7 +13,7 @@ from paramserver.lab.chaos.plan import Entry, Plan
 from paramserver.lab.chaos.plan_file import LIMITS, PlanError, load, narrowed, parse
 from paramserver.lab.chaos.schedule import drawn, skipped
 from paramserver.lab.chaos.suites import EVERY_KIND, SUITES
-from paramserver.lab.errors import LabError
+from paramserver.processes.errors import ProcessError
 
 TOML = """
 version = 1
@@ -39,7 +39,7 @@ def test_a_kind_that_cannot_be_run_is_refused_with_the_reason() -> None:
     absent = [kind for kind in all_kinds().values() if kind.why_not]
     assert [kind.name for kind in absent] == ["rolling_upgrade"]
     for kind in absent:
-        with pytest.raises(LabError, match=f"{kind.name} cannot be run: it takes a second, earlier release"):
+        with pytest.raises(ProcessError, match=f"{kind.name} cannot be run: it takes a second, earlier release"):
             next(kind.inject(None, None))  # type: ignore[arg-type]
 
 

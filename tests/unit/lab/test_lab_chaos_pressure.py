@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.lab.chaos.faults.pressure import overload
 from paramserver.lab.chaos.scene import Draw, Scene
-from paramserver.lab.errors import NotReady
+from paramserver.processes.errors import NotReady
 
 
 class Flood:

@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, Unreachable
 from paramserver.lab.chaos.scene import BEHIND_MAX, Scene
-from paramserver.lab.errors import DeadlinePassed, Died
+from paramserver.processes.errors import DeadlinePassed, Died
 
 LEADER = GroupSnapshot(
     group=1, replica=1, role="leader", term=4, leader_node=1, commit_index=90, applied_index=90, last_index=91,

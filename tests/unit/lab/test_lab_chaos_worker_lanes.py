@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.lab.chaos.faults import all_kinds
 from paramserver.lab.chaos.scene import Draw
-from paramserver.lab.errors import DeadlinePassed
+from paramserver.processes.errors import DeadlinePassed
 
 DRAW = Draw(0, {"mb_per_s": 0.02})
 pytestmark = pytest.mark.parametrize("kind", ["lane_cut", "lane_one_way", "lane_trickle"])

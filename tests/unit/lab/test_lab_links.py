@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.lab.errors import LabError
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.conditions import Condition
 from paramserver.lab.links.control import Links
-from paramserver.lab.ports import ReservedPorts
-from paramserver.lab.processes import Child
+from paramserver.processes.child import Child
+from paramserver.processes.errors import ProcessError
+from paramserver.processes.ports import ReservedPorts
 
 SOON_S = 30.0
 SILENCE_S = 0.15
@@ -345,9 +345,9 @@ def test_what_cannot_be_is_refused(ends: Ends) -> None:
         ends.links.between(1, 2).loss(2)
     with pytest.raises(ValueError, match="no link 1 -> 7"):
         ends.links.between(1, 7)
-    with pytest.raises(LabError, match="op is 'melt'"):
+    with pytest.raises(ProcessError, match="op is 'melt'"):
         ends.links.ask({"op": "melt"})
-    with pytest.raises(LabError, match=r"refuses set: ValueError: unknown lossy"):
+    with pytest.raises(ProcessError, match=r"refuses set: ValueError: unknown lossy"):
         ends.links.ask({"op": "set", "conditions": [[1, 2, {"lossy": 1}]]})
     assert ends.links.counts()[1, 2].open >= 0
 

@@ -7,8 +7,8 @@ import subprocess
 import sys
 import time
 
-from paramserver.lab import patience
-from paramserver.lab.patience import Patience
+from paramserver.processes import patience
+from paramserver.processes.patience import Patience
 
 
 def test_time_in_the_queue_for_a_core_does_not_count() -> None:

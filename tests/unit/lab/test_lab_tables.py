@@ -11,7 +11,7 @@ import pytest
 from paramserver.cli import codes, main
 from paramserver.lab.chaos import counted_rows
 from paramserver.lab.chaos.counting import RANKS, Count
-from paramserver.lab.tables_demo import TablesOptions, Trained, judged
+from paramserver.lab.demos.tables import TablesOptions, Trained, judged
 from paramserver.numerics.tables.batches import merged, summed
 from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.server.shard.tables.store.row_store import RowStore

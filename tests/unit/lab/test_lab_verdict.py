@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from paramserver.lab.demos.verdict import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, judge
 from paramserver.lab.final import BlockKey, FinalState, Replica
 from paramserver.lab.records import End, Record, Step
-from paramserver.lab.verdict import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, judge
 
 STEPS = 60
 WANTED = Requirements(steps=STEPS, margin=10, accuracy_min=0.95, replicas=3)

@@ -16,9 +16,9 @@ import pytest
 
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.filesystem import OsFileSystem
-from paramserver.lab.errors import LabError
 from paramserver.lab.faults import NodeFaults
-from paramserver.lab.patience import Patience
+from paramserver.processes.errors import ProcessError
+from paramserver.processes.patience import Patience
 from paramserver.server import directory
 from paramserver.server.config import NodeConfig
 from paramserver.server.fault_injection import clock as clocks
@@ -228,7 +228,7 @@ def test_what_cannot_be_is_refused(
     injection: Injection, tmp_path: Path, request_: dict[str, object], words: str
 ) -> None:
     faults = NodeFaults(1, str(tmp_path / "faults.socket"))
-    with pytest.raises(LabError) as caught:
+    with pytest.raises(ProcessError) as caught:
         faults._client.ask(request_)
     assert words in str(caught.value)
     assert faults.state().slow_ms == 0

@@ -12,9 +12,9 @@ from paramserver.consensus.transport.interface import Envelope
 from paramserver.consensus.transport.nodes import NodeTransport
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.security import Security
-from paramserver.lab.patience import Patience
-from paramserver.lab.ports import ReservedPorts
 from paramserver.net.channels import open_async_channel
+from paramserver.processes.patience import Patience
+from paramserver.processes.ports import ReservedPorts
 
 CLUSTER = b"cluster-for-test"
 FAST = TransportOptions(reconnect_ms_min=20, reconnect_ms_max=50, introduce_ms=10_000)

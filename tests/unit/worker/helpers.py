@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.lab.patience import Patience
 from paramserver.numerics.optimizers import sgd
+from paramserver.processes.patience import Patience
 from paramserver.worker.api.client import Client, connect
 from paramserver.worker.api.model import Model
 from tests.unit.worker.fake import FakeCluster, FakeNetwork

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import paramserver
-from paramserver.lab.ports import ReservedPorts
+from paramserver.processes.ports import ReservedPorts
 from paramserver.worker import errors
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model

@@ -15,9 +15,9 @@ from paramserver.lab.chaos.kinds import Injection, fault
 from paramserver.lab.chaos.load import ONE_THREAD, STEPS_FOR_EVER
 from paramserver.lab.chaos.scene import Draw, Scene
 from paramserver.lab.cluster import PARAMSERVER
-from paramserver.lab.errors import LabError
-from paramserver.lab.processes import Child
 from paramserver.lab.records import Step, Tail
+from paramserver.processes.child import Child
+from paramserver.processes.errors import ProcessError
 
 MODEL = "elastic"
 WORKERS = 2
@@ -46,7 +46,7 @@ class Comer:
             nonlocal made
             made += sum(isinstance(event, Step) and event.time_s >= since_s for event in self._tail.read())
             if not self.process.running:
-                raise LabError(f"{self.name} ended with {self.process.code}", self.process.last_words())
+                raise ProcessError(f"{self.name} ended with {self.process.code}", self.process.last_words())
             return made >= STEPS
 
         self._scene.until(enough, f"steps of {self.name}")

@@ -7,7 +7,7 @@ import time
 
 from paramserver.lab.chaos.kinds import Injection, absent, fault
 from paramserver.lab.chaos.scene import Draw, Scene
-from paramserver.lab.errors import LabError
+from paramserver.processes.errors import ProcessError
 from paramserver.v1 import paramserver_pb2 as pb
 
 PAUSE_S = 0.15
@@ -30,7 +30,7 @@ def transfer_storm(scene: Scene, draw: Draw) -> Injection:
             scene.acts_now()
         try:
             scene.wish(transfer=pb.TransferTo(group=group, to_node=target))
-        except LabError as error:
+        except ProcessError as error:
             scene.note(f"hand-over of group {group} to node {target}: {error.cause}")
         if dies:
             scene.cluster.kill(target)

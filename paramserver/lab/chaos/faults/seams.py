@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.lab.chaos.kinds import During, Injection, Need, fault
 from paramserver.lab.chaos.scene import Draw, Scene
-from paramserver.lab.errors import DeadlinePassed, LabError
+from paramserver.processes.errors import DeadlinePassed, ProcessError
 
 SEAMS = (Need.SEAMS,)
 STORAGE_FAILED = 74
@@ -56,7 +56,7 @@ def fsync_error(scene: Scene, draw: Draw) -> Injection:
     scene.cluster.faults(node).disk(fsync_error=True)
     scene.until(lambda: not server.running, f"{server.name} to end", ENDS_S)
     if server.code != STORAGE_FAILED:
-        raise LabError(f"{server.name} ended with {server.code}, not {STORAGE_FAILED}", server.last_words())
+        raise ProcessError(f"{server.name} ended with {server.code}, not {STORAGE_FAILED}", server.last_words())
     yield f"node {node}"
     scene.cluster.start_server(node)
 

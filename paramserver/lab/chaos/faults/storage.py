@@ -10,8 +10,8 @@ from paramserver.lab import bitflips
 from paramserver.lab.chaos.kinds import Injection, fault
 from paramserver.lab.chaos.scene import REPAIR_S, Draw, Scene
 from paramserver.lab.cluster import WAITING
-from paramserver.lab.errors import LabError
-from paramserver.lab.patience import Patience
+from paramserver.processes.errors import ProcessError
+from paramserver.processes.patience import Patience
 
 REFUSED_S = 20.0
 SNAPSHOT_S = 30.0
@@ -35,9 +35,9 @@ def wipe_disk(scene: Scene, draw: Draw) -> Injection:
         REFUSED_S,
     )
     if not server.running:
-        raise LabError(f"{server.name} ended with {server.code}", server.last_words())
+        raise ProcessError(f"{server.name} ended with {server.code}", server.last_words())
     if "ready node=" in server.output():
-        raise LabError(f"{server.name} serves with an empty folder", server.last_words())
+        raise ProcessError(f"{server.name} serves with an empty folder", server.last_words())
     scene.give_place(node)
 
 

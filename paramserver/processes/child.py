@@ -19,8 +19,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
-from paramserver.lab.errors import Died, NotReady
-from paramserver.lab.patience import LOOK_S, Patience
+from paramserver.processes.errors import Died, NotReady
+from paramserver.processes.patience import LOOK_S, Patience
 
 POLL_S = 0.005
 LOG_TAIL_LINES = 8

@@ -22,12 +22,12 @@ from typing import Any, Protocol
 
 from paramserver.common.checksum import digest
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.errors import DeadlinePassed, LabError
+from paramserver.lab.demos.rounds_worker import LOCAL_STEPS, MODEL
 from paramserver.lab.final import FinalState, Replica, read_final
-from paramserver.lab.patience import Patience
-from paramserver.lab.processes import Child
 from paramserver.lab.records import WholeLines
-from paramserver.lab.rounds_member import LOCAL_STEPS, MODEL
+from paramserver.processes.child import Child
+from paramserver.processes.errors import DeadlinePassed, ProcessError
+from paramserver.processes.patience import Patience
 
 SERVERS = 3
 POLL_S = 0.02
@@ -109,14 +109,14 @@ class _Worker:
 
 
 def run_rounds_demo(options: RoundsOptions, reporter: Reporter) -> RoundsOutcome:
-    """Raises LabError."""
+    """Raises ProcessError."""
     folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
     try:
         reporter.event("starting 3 servers and 2 workers on this machine")
         with Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags)) as cluster:
             outcome = _Run(cluster, options, reporter).run()
-    except LabError as error:
-        raise LabError(error.cause, error.hint or f"logs are in {folder}") from error
+    except ProcessError as error:
+        raise ProcessError(error.cause, error.hint or f"logs are in {folder}") from error
     except KeyboardInterrupt:
         if options.folder is None:
             shutil.rmtree(folder, ignore_errors=True)
@@ -158,7 +158,7 @@ class _Run:
         return worker
 
     def _program(self, *words: str) -> list[str]:
-        return [sys.executable, "-m", "paramserver.lab.rounds_member", "--seed", str(self._options.seed), *words]
+        return [sys.executable, "-m", "paramserver.lab.demos.rounds_worker", "--seed", str(self._options.seed), *words]
 
     def _comes(self) -> None:
         worker = self._start()
@@ -187,7 +187,7 @@ class _Run:
         worker.gone = "left"
         if code := worker.process.terminate(self._options.timeout_s):
             hint = f"last lines of {worker.process.log}:\n{worker.process.last_words()}"
-            raise LabError(f"worker {worker.number} exited with code {code}", hint)
+            raise ProcessError(f"worker {worker.number} exited with code {code}", hint)
 
     def _loses_a_server(self) -> None:
         leader = self._cluster.leader_of(0)
@@ -235,7 +235,7 @@ class _Run:
                     self._ended[worker.last["round"]] = min(ended_s, worker.last["time"])
             if not worker.gone and not worker.process.running:
                 hint = f"last lines of {worker.process.log}:\n{worker.process.last_words()}"
-                raise LabError(f"worker {worker.number} exited with code {worker.process.code}", hint)
+                raise ProcessError(f"worker {worker.number} exited with code {worker.process.code}", hint)
         if not (newest := self._newest):
             return
         times = [at for at in self._ended.values() if at > time.monotonic() - 5.0]
@@ -267,13 +267,13 @@ class _Run:
         self._reporter.event(f"all workers left after round {self._round}")
         listed = self._cluster.command("model", "rounds", MODEL, "--json")
         if listed.returncode:
-            raise LabError("the rounds could not be listed", listed.stderr.strip())
+            raise ProcessError("the rounds could not be listed", listed.stderr.strip())
         file = self._cluster.folder / "rounds.json"
         file.write_text(listed.stdout)
         self._reporter.event("replaying the recorded rounds without servers")
         replaying = self._cluster.start_child("replay", self._program("--replay", str(file)), ONE_THREAD)
         if replaying.wait(max(1.0, self._patience.left_s)):
-            raise LabError("the replay failed", replaying.last_words())
+            raise ProcessError("the replay failed", replaying.last_words())
         again = json.loads(replaying.output().splitlines()[-1])
         self._cluster.await_ready(self._cluster.servers)  # the one that was killed may still be reading its log
         on_servers = _digests(read_final(self._cluster, MODEL, self._round))

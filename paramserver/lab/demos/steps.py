@@ -19,11 +19,11 @@ from typing import Protocol
 from paramserver.admin import status
 from paramserver.lab import records
 from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster, ServerOptions, WorkerOptions, WorkerProcess
-from paramserver.lab.errors import DeadlinePassed, LabError
+from paramserver.lab.demos.verdict import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, Verdict, judge
 from paramserver.lab.final import find_model, read_final
-from paramserver.lab.patience import Patience
 from paramserver.lab.records import Step, Tail, Wait
-from paramserver.lab.verdict import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, Verdict, judge
+from paramserver.processes.errors import DeadlinePassed, ProcessError
+from paramserver.processes.patience import Patience
 
 SERVERS = 3
 WORKERS = 2
@@ -163,9 +163,9 @@ def run_demo(
     try:
         faulted = train(options, options.plan, folder / "faulted", ONLY if options.asynchronous else FAULTED, reporter)
         reference = None if options.asynchronous else train(options, None, folder / "reference", REFERENCE, reporter)
-    except LabError as error:
+    except ProcessError as error:
         hint = error.hint or f"logs are in {folder}"
-        raise LabError(error.cause, hint) from error
+        raise ProcessError(error.cause, hint) from error
     except KeyboardInterrupt:
         if options.folder is None:
             shutil.rmtree(folder, ignore_errors=True)
@@ -307,7 +307,7 @@ class _Watch:
     def until_step(self, step: int) -> None:
         while self.step < step:
             if not self._look():
-                raise LabError(
+                raise ProcessError(
                     f"training ended at step {self.step}, before step {step}",
                     "use a directory without data from an earlier run",
                 )
@@ -347,7 +347,7 @@ class _Watch:
             self._read(number, rank)
         for rank in self._ranks.values():
             if rank.process.code not in (None, 0):
-                raise LabError(
+                raise ProcessError(
                     f"{rank.process.name} exited with code {rank.process.code}",
                     f"last lines of {rank.process.log}:\n{rank.process.last_words()}",
                 )

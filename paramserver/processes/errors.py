@@ -1,6 +1,6 @@
 """The errors of the test harness.
 
-    LabError                 cause and hint, always
+    ProcessError             cause and hint, always
     +-- NotReady             a process did not come up, or did not end, in time
     +-- Died                 a process ended that should be running
     +-- DeadlinePassed       a condition did not come true in time
@@ -11,7 +11,7 @@ Code that shows one prints `cause` and `hint`.
 from __future__ import annotations
 
 
-class LabError(Exception):
+class ProcessError(Exception):
     """`cause` is one line; `hint` says what to do."""
 
     def __init__(self, cause: str, hint: str = "") -> None:
@@ -20,11 +20,11 @@ class LabError(Exception):
         self.hint = hint
 
 
-class NotReady(LabError):
+class NotReady(ProcessError):
     pass
 
 
-class Died(LabError):
+class Died(ProcessError):
     """`code` is the exit status; negative for a signal."""
 
     def __init__(self, cause: str, hint: str = "", *, code: int = 0) -> None:
@@ -32,5 +32,5 @@ class Died(LabError):
         self.code = code
 
 
-class DeadlinePassed(LabError):
+class DeadlinePassed(ProcessError):
     pass

@@ -19,14 +19,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from paramserver.admin import status
-from paramserver.lab.click_worker import RANKS
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.errors import DeadlinePassed, LabError
+from paramserver.lab.demos.rounds import ONE_THREAD, POLL_S, SERVERS
+from paramserver.lab.demos.tables_worker import RANKS
 from paramserver.lab.final import find_model
-from paramserver.lab.patience import Patience
-from paramserver.lab.processes import Child
 from paramserver.lab.records import WholeLines
-from paramserver.lab.rounds_demo import ONE_THREAD, POLL_S, SERVERS
+from paramserver.processes.child import Child
+from paramserver.processes.errors import DeadlinePassed, ProcessError
+from paramserver.processes.patience import Patience
 from paramserver.wire.table_usage import TableUsage, totals
 
 ACCURACY_MIN = 0.75
@@ -89,7 +89,7 @@ class Reporter(Protocol):
 
 
 def run_tables_demo(options: TablesOptions, reporter: Reporter) -> TablesOutcome:
-    """Raises LabError."""
+    """Raises ProcessError."""
     folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
     try:
         reporter.event(f"starting {SERVERS} servers and {RANKS} workers on this machine")
@@ -98,8 +98,8 @@ def run_tables_demo(options: TablesOptions, reporter: Reporter) -> TablesOutcome
             disturbed = _Run(cluster, options, reporter, 1).train(kills=True)
             reporter.event("run 2 of 2: repeat the training without failures")
             calm = _Run(cluster, options, reporter, 2).train(kills=False)
-    except LabError as error:
-        raise LabError(error.cause, error.hint or f"logs are in {folder}") from error
+    except ProcessError as error:
+        raise ProcessError(error.cause, error.hint or f"logs are in {folder}") from error
     except KeyboardInterrupt:
         if options.folder is None:
             shutil.rmtree(folder, ignore_errors=True)
@@ -180,7 +180,12 @@ class _Run:
             "session": self._cluster.folder / f"{self._name}-{rank}.session",
             "gate": self._gate,
         }
-        command = [sys.executable, "-m", "paramserver.lab.click_worker", *(f"--{k}={v}" for k, v in given.items())]
+        command = [
+            sys.executable,
+            "-m",
+            "paramserver.lab.demos.tables_worker",
+            *(f"--{k}={v}" for k, v in given.items()),
+        ]
         child = self._cluster.start_child(f"{self._name} worker {rank}", command, ONE_THREAD)
         self._workers[rank] = child, WholeLines(child.log)
 
@@ -216,7 +221,7 @@ class _Run:
                 loss = line["loss"]
         if not running and rank not in self._ends:
             hint = f"last lines of {child.log}:\n{child.last_words()}"
-            raise LabError(f"worker {rank} exited with code {child.code}", hint)
+            raise ProcessError(f"worker {rank} exited with code {child.code}", hint)
         if loss is not None and len(recent := times[-50:]) > 1:
             self._reporter.progress(self._title, len(times), loss, (len(recent) - 1) / (recent[-1] - recent[0]))
 

@@ -1,0 +1,1 @@
+"""Starts and supervises child processes, for `paramserver launch` and the lab."""
