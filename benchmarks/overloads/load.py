@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 
 import paramserver
-from paramserver.cli.recorder import Recorder
-from paramserver.lab.priority import yield_to_servers
+from paramserver.cli.worker import Recorder
+from paramserver.lab.chaos.flood import yield_to_servers
 
 MODEL = "load"
 TIMEOUT_S = 60.0

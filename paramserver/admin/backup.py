@@ -33,7 +33,6 @@ from paramserver.admin.backup_folder import (
     StoredVersion,
     Unfinished,
 )
-from paramserver.admin.backup_tables import part_digests
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
 from paramserver.common.checksum import block_digest
@@ -41,8 +40,11 @@ from paramserver.common.listing import listed
 from paramserver.model import clocks
 from paramserver.model.grouped_update import first_scalars
 from paramserver.model.layout import Layout
-from paramserver.model.spec import Mode, NonFinite
+from paramserver.model.spec import Mode, ModelSpec, NonFinite
+from paramserver.numerics.tables.keys import HASHES_END
 from paramserver.numerics.types import FLOAT
+from paramserver.server.shard.tables.store.arrays import fingerprint_of
+from paramserver.server.shard.tables.store.state import Counters, digest_of
 from paramserver.wire.block_runs import blocks_in
 from paramserver.worker.api.client import Client
 from paramserver.worker.checkpoint import files
@@ -67,6 +69,33 @@ CUTS_MAX = 5
 """Cuts that may come to nothing, because a model was deleted or loaded meanwhile."""
 PATIENCE_S, RETRY_S = 60.0, 1.0
 """How long, and how often, a model is asked for that somebody else is saving or loading."""
+
+
+# The digests that the parts of a model's tables must have after its checkpoint was loaded.
+
+
+def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[int, tuple[int, str]]:
+    """The version and the digest, by the block number of each part of the loaded model, which has `spec`. It reads all
+    rows. Raises CheckpointError."""
+    layout, ticks = Layout(checkpoint.spec), clocks.of_parts(checkpoint.part_clocks, parts)
+    versions = [sum(one) if one else checkpoint.step for one in ticks]
+    digests: dict[int, list[bytes]] = {}
+    for table, placed in zip(checkpoint.tables, spec.tables, strict=True):
+        rows, fingerprints = [0] * parts, [0] * parts
+        for page in table.pages():
+            for part in range(parts):
+                share = page.within(table.spec, placed.part(part, parts))
+                rows[part] += len(share.hashes)
+                fingerprints[part] += fingerprint_of(share.hashes, share.steps, share.values)
+        for part in range(parts):
+            counters = Counters(rows=rows[part], admitted=rows[part], updates=table.updates)
+            digest = digest_of(versions[part], fingerprints[part] % HASHES_END, counters)
+            digests.setdefault(part, []).append(digest)
+    found = {}
+    for part, stores in digests.items():
+        scalars = clocks.ending(first_scalars(layout, layout.blocks + part), ticks[part])
+        found[layout.blocks + part] = versions[part], block_digest(versions[part], stores, scalars).hex()
+    return found
 
 
 class Report(Protocol):

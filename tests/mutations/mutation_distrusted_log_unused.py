@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.raft.election import RaftElection
+from paramserver.consensus.core.raft.core import RaftElection
 from paramserver.consensus.core.replica.election import Election
 
 NAME = "distrusted_log_unused"

@@ -21,8 +21,8 @@ from benchmarks.overload import QUICK_FLAGS, QUICK_NICE, counted, tell
 from benchmarks.overloads.flood import Seen
 from benchmarks.overloads.watch import changes, slope
 from paramserver.common.errors import Reason, Refusal
+from paramserver.lab.chaos.flood import NICE
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.lab.priority import NICE
 from paramserver.net.channels import open_channel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services

@@ -4,9 +4,70 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from paramserver.consensus.core.interface import AnyMessage, Randomness, VoteRequest
-from paramserver.consensus.core.raft.election import RaftElection
+from paramserver.consensus.core.interface import (
+    AnyMessage,
+    Fetch,
+    Prepare,
+    Promise,
+    Randomness,
+    ReplicaId,
+    Suffix,
+    VoteRequest,
+)
 from paramserver.consensus.core.replica.core import ReplicaCore
+from paramserver.consensus.core.replica.election import Election
+
+# Raft's election: a voter supports only a candidate whose log is at least as up to date as its own (section 5.4.1).
+#
+# Entries therefore flow only from a leader. If the only sufficient log belongs to a replica whose state is distrusted,
+# that replica must win although it cannot serve. It then replicates its log and transfers leadership (X4
+# sound-log-is-usable).
+
+_OF_PAXOS = frozenset({Prepare, Promise, Fetch, Suffix})
+
+
+class RaftElection(Election):
+    _needed = False
+    """Since it last campaigned or heard from a leader, this replica refused a pre-vote only because of its own log."""
+
+    def is_foreign(self, message: AnyMessage) -> bool:
+        return type(message) in _OF_PAXOS
+
+    def _next_term(self) -> int:
+        return self._state.term + 1
+
+    def _solicit(self) -> None:
+        self._ask(self._state.term, pre=False)
+
+    def _quorum_granted(self) -> None:
+        self._become_leader()
+
+    def _supports(self, request: VoteRequest) -> bool:
+        up_to_date = self._up_to_date(request)
+        self._needed |= not up_to_date
+        return up_to_date
+
+    def _fit(self) -> bool:
+        return super()._fit() or (self._needed and not self._state.disk_stalled)
+
+    def campaign(self) -> None:
+        super().campaign()
+        self._needed = False
+
+    def on_leader_message(self, leader: ReplicaId, *, lately: bool) -> None:
+        self._needed = False
+        super().on_leader_message(leader, lately=lately)
+
+    def handle_vote_request(self, request: VoteRequest) -> None:
+        """The request is of the current term: `ReplicaCore._follow_term` has adopted a higher one, or dropped the
+        request because a leader is alive."""
+        state = self._state
+        free = state.vote == request.sender or (state.vote == 0 and state.leader == 0)
+        granted = free and self._remembers() and self._up_to_date(request)
+        if granted:
+            state.vote = request.sender
+            self._restart_timer()
+        self._answer(request, granted=granted)
 
 
 class RaftCore(ReplicaCore[RaftElection]):

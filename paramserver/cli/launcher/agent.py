@@ -10,14 +10,47 @@ import logging
 import os
 import sys
 import threading
+import time
 import traceback
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from queue import SimpleQueue
 from typing import NoReturn
 
+from paramserver.admin import status
+from paramserver.admin.requests import Admin, AdminError
 from paramserver.cli import blas, codes
 from paramserver.cli.codes import CommandError
+from paramserver.common.errors import Refusal
+from paramserver.v1 import paramserver_pb2 as pb
+
+# Rebuilds this machine's server when it has started with an empty disk, as `paramserver node replace` does.
+
+STARTING_POLL_S, POLL_S = 0.5, 2.0
+STARTING_S = 30.0
+
+
+def admit_when_empty(servers: Sequence[str], node_rank: int, say: Callable[[str], None]) -> NoReturn:
+    """A server reports that it is waiting only if the others know its node with another data directory. The servers
+    reject the replacement unless every group has a majority without it, so it cannot lose a committed step."""
+    node, address = node_rank + 1, servers[node_rank]
+    others = [one for one in servers if one != address]
+    say_once, rebuilding, started_s = cache(say), False, time.monotonic()
+    while True:
+        own = status.ask(address)
+        try:
+            if isinstance(own, status.NodeSnapshot) and own.state == "waiting":
+                say_once(f"server {node} at {address} has an empty disk: rebuilding it from the other servers")
+                Admin(others, 5.0).change(
+                    pb.ReshapeRequest(replace=pb.ReplaceNode(node=node, by=node, address=address))
+                )
+                rebuilding = True
+            elif rebuilding and not any(move.from_node == node for move in Admin(others, 5.0).members().moves):
+                rebuilding = False
+                say(f"server {node} at {address} is rebuilt: the job again survives the loss of a machine")
+        except (AdminError, Refusal) as error:
+            say_once(f"server {node} at {address} cannot be rebuilt yet: {error}")
+        time.sleep(STARTING_POLL_S if rebuilding or time.monotonic() - started_s < STARTING_S else POLL_S)
 
 
 def _emit(*event: object) -> None:
@@ -43,7 +76,7 @@ def main() -> NoReturn:
     blas.one_thread()
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     logging.disable(logging.WARNING)
-    from paramserver.cli.launcher import rebuild, watchdog
+    from paramserver.cli.launcher import watchdog
     from paramserver.cli.launcher.rendezvous import Rendezvous, Settings
 
     given = json.loads(sys.argv[1])
@@ -51,7 +84,7 @@ def main() -> NoReturn:
     orders: SimpleQueue[tuple[bool, float]] = SimpleQueue()
     _in_background(lambda: orders.put(json.loads(sys.stdin.readline() or "[false, 0]")))
     if settings.colocated and settings.node_rank < len(settings.servers):
-        _in_background(lambda: rebuild.admit_when_empty(settings.servers, settings.node_rank, _say))
+        _in_background(lambda: admit_when_empty(settings.servers, settings.node_rank, _say))
     if watchdog_s is not None:
         _in_background(lambda: watchdog.run(settings.servers, settings.sessions, watchdog_s, partial(_emit, "hung")))
     try:

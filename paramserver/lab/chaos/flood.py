@@ -7,6 +7,8 @@ they need. Then it runs at the lowest priority: its clients stand for other mach
 from __future__ import annotations
 
 import argparse
+import contextlib
+import os
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -16,7 +18,6 @@ from typing import Any, TypeVar
 import numpy as np
 
 import paramserver
-from paramserver.lab.priority import yield_to_servers
 from paramserver.worker.errors import ParameterServerError
 
 T = TypeVar("T")
@@ -24,6 +25,42 @@ CONNECT_S = 20.0
 CALL_S = 2.0
 ELEMENTS = 1 << 16
 BLOCK_BYTES = 1 << 16
+
+
+# Lowers the priority of processes that stand for other machines, so that they do not take the servers' CPU time.
+#
+# Must not know: what the processes do.
+
+NICE = 19
+_GROUP = Path("/proc/self/autogroup")
+
+
+def yield_to_servers(nice: int = NICE) -> None:
+    """From now on all threads of this process run only when no server wants to. If the kernel first divides the CPUs
+    among sessions (`sched_autogroup`), a nice value counts only within a session, and each child of the harness has one
+    of its own (man 7 sched). So the nice value of the session is set, too.
+
+    Call this after the process has prepared everything: if the machine is busy it gets hardly any time afterwards."""
+    while eager := [thread for thread in _threads() if _nice_of(thread) < nice]:  # new ones may have come meanwhile
+        for thread in eager:
+            with contextlib.suppress(ProcessLookupError):
+                os.setpriority(os.PRIO_PROCESS, thread, nice)
+    try:
+        _GROUP.write_text(str(nice))
+    except OSError:
+        pass  # There are no such groups.
+
+
+def _threads() -> list[int]:
+    """A nice value is a thread's own, and threads that it starts inherit it."""
+    return [int(name) for name in os.listdir("/proc/self/task")]
+
+
+def _nice_of(thread: int) -> int:
+    try:
+        return os.getpriority(os.PRIO_PROCESS, thread)
+    except ProcessLookupError:
+        return NICE  # it ended
 
 
 def main() -> None:

@@ -22,10 +22,10 @@ from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.pull import Puller, Wanted, checked
 from paramserver.server.rpc.rank_values import commit
 from paramserver.server.rpc.read_budget import WritingRoom
-from paramserver.server.rpc.table_pages import PAGES_THREAD, read_page
 from paramserver.server.shard.commands import LoadRows
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.tables.shard import TableShard, buckets_of
+from paramserver.server.shard.tables.store.row_store import StepGone, ViewLost
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, unpack_keys
@@ -35,6 +35,32 @@ REQUEST_BYTES_MAX = 8 * (LOOKUP_KEYS_MAX + TABLES_MAX) + 1024
 PAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
 BEHIND_STEPS_MAX = 4
 """A follower that lacks more steps rejects a lookup, so that the client asks another replica without a timeout."""
+
+
+# Responds to a `Lookup` that asks for a page of a pinned table instead of keys (R4 pinned-step).
+
+PAGES_THREAD = "pages"
+"""Sorting a part's rows must not delay lookups."""
+PAGE_BYTES = PAYLOAD_BYTES_MAX - 4096
+
+
+def read_page(shard: TableShard, wanted: pb.PageRequest, head: BlockFrame) -> list[BlockFrame] | Refusal:
+    """One frame with the page at the version of `head`."""
+    stores, views, pin = shard.stores, shard.pinned_views, shard.info.steps.pin
+    if wanted.table >= len(stores):
+        return invalid("page.table", f"less than {len(stores)}", wanted.table)
+    store = stores[wanted.table]
+    view = views[wanted.table] if views and views[0].step == head.version else None
+    if view is None and pin is not None and head.version == pin.step - 1:
+        view = store.previous_view(head.version)  # the job ended before all blocks had the pinned version
+    try:
+        if view is None:
+            raise ViewLost(f"this replica has no pinned rows of table {store.spec.name!r} at version {head.version}")
+        page = view.page(wanted.start, wanted.since if wanted.HasField("since") else None, PAGE_BYTES, wanted.state)
+    except (StepGone, ViewLost) as error:
+        return Refusal(Reason.GONE, str(error), field="version", received=str(head.version), version=store.step)
+    payload = page.encode()
+    return [replace(head, payload=payload, crc=crc32c(payload), scalars=())]
 
 
 def check_lookup_bytes(data: bytes) -> None:

@@ -8,7 +8,7 @@ import pytest
 import paramserver
 from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.commands import CreateModel, Envelope
-from paramserver.server.catalogue.models.admission import MemoryAdmission
+from paramserver.server.catalogue.models.lifecycle import MemoryAdmission
 from paramserver.server.catalogue.models.sharding import Rule
 from paramserver.server.catalogue.placement.administration import (
     Administration,

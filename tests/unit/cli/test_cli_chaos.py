@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli import chaos, chaos_summary, codes, entry
+from paramserver.cli import chaos, codes, entry
+from paramserver.cli import chaos as chaos_summary
 from paramserver.lab import hosts
 from paramserver.lab.chaos import run as chaos_run
 from paramserver.lab.chaos.result import ChaosResult

@@ -17,8 +17,8 @@ import pytest
 
 from paramserver.cli.entry import run
 from paramserver.cli.launcher import gpus
-from paramserver.cli.launcher.lines import LINE_BYTES_MAX, Lines
 from paramserver.cli.launcher.plan import JobPlan
+from paramserver.cli.launcher.workers import LINE_BYTES_MAX, Lines
 from paramserver.worker.environment import from_environment, rank_from_environment
 from paramserver.worker.errors import InvalidArgument
 

@@ -13,8 +13,8 @@ from paramserver.cli import codes, flags
 from paramserver.cli import worker as command
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.entry import Command, run_command
-from paramserver.cli.recorder import Recorder
 from paramserver.cli.show import Facts, LiveScreen, PlainScreen, box, screen
+from paramserver.cli.worker import Recorder
 from paramserver.lab import records
 from paramserver.lab.demos.steps import DemoOptions
 from paramserver.numerics.codecs import Codec

@@ -7,7 +7,7 @@ from pathlib import Path
 TOLD = """
 import os, threading
 from pathlib import Path
-from paramserver.lab.priority import yield_to_servers
+from paramserver.lab.chaos.flood import yield_to_servers
 threading.Thread(target=threading.Event().wait, daemon=True).start()
 yield_to_servers()
 group = Path("/proc/self/autogroup")

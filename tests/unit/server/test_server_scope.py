@@ -3,7 +3,7 @@
 import pytest
 
 from paramserver.model.spec import Mode
-from paramserver.server.security.scope import covers
+from paramserver.server.security.tokens import covers
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from paramserver.common import hugepages
+from paramserver.common import allocator as hugepages
 
 USED_MB = 200
 PROGRAM = f"""

@@ -18,12 +18,12 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.worker.bundled.training.convolution import overlapped, pooled, unpooled, windows
-from paramserver.worker.bundled.training.initial import he_uniform
 from paramserver.worker.bundled.training.layers import (
     Array,
     Gradients,
     Sink,
     dense,
+    he_uniform,
     mean_cross_entropy,
     product,
     rectified,

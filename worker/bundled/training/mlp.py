@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.worker.bundled.training.initial import he_uniform
 from paramserver.worker.bundled.training.layers import (
     Array,
     Gradients,
     Sink,
     dense,
+    he_uniform,
     mean_cross_entropy,
     product,
     rectified,

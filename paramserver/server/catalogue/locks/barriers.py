@@ -13,9 +13,8 @@ from dataclasses import field
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.server.catalogue.locks.interface import LockLeader
+from paramserver.server.catalogue.locks.interface import WAIT_MS_MAX, LockLeader, Waiting
 from paramserver.server.catalogue.locks.records import Locks, PassBarrier
-from paramserver.server.catalogue.locks.waiting import WAIT_MS_MAX, Waiting
 
 WAITING_MAX = 2048
 """Parties at all barriers together."""

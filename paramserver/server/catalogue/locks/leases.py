@@ -12,9 +12,8 @@ import logging
 from collections.abc import Callable
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.catalogue.locks.interface import LockLeader
+from paramserver.server.catalogue.locks.interface import LockLeader, Waiting
 from paramserver.server.catalogue.locks.records import Claim, EndClaim, Locks
-from paramserver.server.catalogue.locks.waiting import Waiting
 
 log = logging.getLogger(__name__)
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, cast
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
@@ -19,11 +20,11 @@ from torch.nn.parallel import DistributedDataParallel
 from paramserver.common.listing import listed
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.wire.records import Record
 from paramserver.worker.adapters.pytorch import run_facts
 from paramserver.worker.adapters.pytorch.connection import Connection
 from paramserver.worker.adapters.pytorch.gradients.collector import Scaling
 from paramserver.worker.adapters.pytorch.gradients.final_gradients import FinalGradients
-from paramserver.worker.adapters.pytorch.groups import group_loading
 from paramserver.worker.adapters.pytorch.groups.group_model import GroupModel, GroupTracker
 from paramserver.worker.adapters.pytorch.groups.group_weights import GroupWeights, module_of
 from paramserver.worker.adapters.pytorch.hyperparameters import to_torch
@@ -39,12 +40,60 @@ from paramserver.worker.environment import RANK, RANKS, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.initial_values import SentByCaller
+from paramserver.worker.shares import initial
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.initial import with_values
 from paramserver.worker.shares.steps import SharedSteps
 from paramserver.worker.types.spec import Asynchronous
 
 log = logging.getLogger("paramserver")
+
+
+# What `loading.py` does for a single process, for a group whose processes each have a share of the weights.
+
+
+def _digests(weights: GroupWeights, names: Iterable[str]) -> list[bytes]:
+    """Empty except in the first process."""
+    wholes = ((name, weights.whole(name)) for name in names)
+    return [loading.digest_of(name, whole.float().numpy()) for name, whole in wholes if whole is not None]
+
+
+def were_loaded_before(steps: SharedSteps, weights: GroupWeights, names: list[str], timeout: float | None) -> bool:
+    digests = _digests(weights, names)
+
+    def recorded() -> bool:
+        record, _ = steps_of(steps.model).get_record(0, loading.LOADED, 0, timeout)
+        return record is not None and all(one in record.value for one in digests)
+
+    return steps.group.decide(recorded)
+
+
+def replace_model(
+    connections: Connections, steps: SharedSteps, weights: GroupWeights, timeout: float | None
+) -> int | None:
+    """Make the module's weights those of a new generation, and reopen the model. Returns the rank that loaded them."""
+    record = Record(loading.LOADED, 0, 0, b"".join(_digests(weights, steps.share.places)))
+
+    def replace(values: SentByCaller) -> int | None:
+        client = connections.client
+        current = steps_of(steps.model).description
+        return loading.replace_once(
+            client, steps.model, lambda: initial.load(client, current, values, record, timeout), timeout
+        )
+
+    return initial.with_values(connections, replace, weights.values, timeout, with_state=True)
+
+
+def check_same(steps: SharedSteps, weights: GroupWeights, loader: int | None, timeout: float | None) -> None:
+    """Raises FailedPrecondition if this group has loaded other weights than the model now has."""
+    own, stored = (steps.share.split(one) for one in (weights.values(steps.share), steps.pull_exactly(0, timeout)))
+
+    def check() -> None:
+        for name in weights.parameters.keys() & own.keys():
+            if not np.array_equal(own[name], stored[name], equal_nan=True):
+                raise loading.different(f"this rank has loaded other values for {name!r} than rank {loader}")
+
+    steps.group.collect(check)
 
 
 class MultiProcess(Participant):
@@ -292,16 +341,16 @@ class MultiProcess(Participant):
             return buffers
         # In asynchronous training, replacing the model would drop the steps of other ranks.
         if not (self.started or self._opened_at or self._asynchronous):
-            loader = group_loading.replace_model(self._connections, self._steps, weights, timeout)
+            loader = replace_model(self._connections, self._steps, weights, timeout)
             self._steps.close()
             self._divide()
-            group_loading.check_same(self._steps, weights, loader, timeout)
+            check_same(self._steps, weights, loader, timeout)
             weights.accept(parameters)
             weights.resting = []
             if self.tracker is not None:
                 self.tracker.store_again()
             return buffers
-        if may_restore and group_loading.were_loaded_before(self._steps, weights, parameters, timeout):
+        if may_restore and were_loaded_before(self._steps, weights, parameters, timeout):
             weights.copy_in()
             return []
         raise loading.changed_error(parameters, self._shared.step)
