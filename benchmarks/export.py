@@ -16,7 +16,7 @@ from benchmarks.common import machine, markdown, results
 from benchmarks.models import trained
 from paramserver.model.spec import NonFinite
 from paramserver.worker.publish.compression import Compression
-from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.contents import NamedTensors, packed
 from paramserver.worker.publish.export import export
 
 SEEDS = (1, 2, 3, 4, 5)
@@ -32,7 +32,7 @@ KINDS = {
 
 def measure(seed: int, path: Path) -> list[dict[str, Any]]:
     *_, (step, arrays, accuracy) = trained("cnn", seed)
-    weights = paramserver.Weights(Contents(packed(arrays, None, NonFinite.ALLOW).raw), step, 1, "")
+    weights = paramserver.Weights(NamedTensors(packed(arrays, None, NonFinite.ALLOW).raw), step, 1, "")
     rows = []
     for flags, how in KINDS.items():
         export(weights, path, how)

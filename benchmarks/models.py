@@ -35,7 +35,7 @@ from paramserver.worker.bundled.data.dataset import Dataset, Images, dataset
 from paramserver.worker.bundled.training.cnn import Cnn
 from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer
 from paramserver.worker.bundled.training.mixed import Mixed
-from paramserver.worker.bundled.training.network import NETWORKS, Network, build
+from paramserver.worker.bundled.training.network import NETWORKS, NeuralNetwork, build
 
 ONE_THREAD = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 REPEATS = 30
@@ -91,7 +91,7 @@ def window_shapes(side: int, size: int) -> list[tuple[int, int]]:
     return [one.rows.shape for one in tape]
 
 
-def _step(network: Network, name: str, precision: str, side: int, size: int) -> dict[str, Any]:
+def _step(network: NeuralNetwork, name: str, precision: str, side: int, size: int) -> dict[str, Any]:
     weights = network.initial(1)
     random = np.random.default_rng(1)
     images, labels = random.random((size, side, side), np.float32), random.integers(0, 10, size)

@@ -37,9 +37,9 @@ from benchmarks.publishing.weights import Trained
 from paramserver.lab.cluster import Cluster
 from paramserver.model.spec import NonFinite
 from paramserver.processes.child import Child
-from paramserver.worker.publish.contents import BF16, Contents, packed, written
+from paramserver.worker.publish.contents import BF16, NamedTensors, packed, written
 from paramserver.worker.publish.deltas import Delta
-from paramserver.worker.publish.held import Held
+from paramserver.worker.publish.held import VersionCache
 
 READERS = 4
 GROUPS = range(4)
@@ -119,10 +119,10 @@ def speed(size: Size) -> tuple[dict[str, Any], dict[str, float | None]]:
 
 
 def deltas(size: Size) -> tuple[dict[str, Any], dict[str, float | None]]:
-    trained, held = Trained(size.elements), Held()
+    trained, held = Trained(size.elements), VersionCache()
     last, rows, same = None, [], True
     for _ in range(max(4, size.rounds)):
-        weights = Contents(written({"w": (BF16, trained.step())}).raw)
+        weights = NamedTensors(written({"w": (BF16, trained.step())}).raw)
         began = time.perf_counter()
         last = packed(weights, None, NonFinite.REJECT, last)
         made_ms = (time.perf_counter() - began) * 1000

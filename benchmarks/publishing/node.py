@@ -27,13 +27,15 @@ WAIT_MS = 60_000
 
 def our_publisher(servers: str) -> Callable[[Bits, int], dict[str, Any]]:
     import paramserver
-    from paramserver.worker.publish.contents import BF16, Contents, written
+    from paramserver.worker.publish.contents import BF16, NamedTensors, written
 
     publisher = paramserver.Publisher(paramserver.connect(servers, timeout=120), NAME)
 
     def publish(bits: Bits, version: int) -> dict[str, Any]:
         layers = np.split(bits, max(1, bits.size // (ROWS * ROWS)))
-        contents = Contents(written({f"layers.{place}.weight": (BF16, one) for place, one in enumerate(layers)}).raw)
+        contents = NamedTensors(
+            written({f"layers.{place}.weight": (BF16, one) for place, one in enumerate(layers)}).raw
+        )
         tell(begins=version)
         published = publisher.publish(contents, version=version, timeout=300)
         return {"digest": published.digest}

@@ -31,7 +31,7 @@ Identity: TypeAlias = tuple[int, int, int]
 """What tells two entries apart: (term, kind, CRC of the payload)."""
 
 
-class Replica(Protocol):
+class CheckedCore(Protocol):
     """What is looked at: a core, by shape."""
 
     @property
@@ -101,11 +101,11 @@ class SafetyChecker:
         self._settled: _InForce | None = None
         """The last configuration seen committed."""
 
-    def check(self, replicas: Iterable[Replica]) -> None:
+    def check(self, replicas: Iterable[CheckedCore]) -> None:
         """Compare all replicas that run now with what was seen before."""
         self.check_pictures([(replica, replica.status()) for replica in replicas])
 
-    def check_pictures(self, pictures: Sequence[tuple[Replica, Status]]) -> None:
+    def check_pictures(self, pictures: Sequence[tuple[CheckedCore, Status]]) -> None:
         """As `check`, for a caller that has each replica's present status already."""
         for replica, status in pictures:
             seen = self._seen.setdefault(replica.replica, _Seen())
@@ -123,10 +123,10 @@ class SafetyChecker:
         known = self._committed.get(min(index, commit_index))
         return known is not None and (known[0][0] != term if index <= commit_index else known[0][0] > term)
 
-    def _fail(self, replica: Replica, what: str) -> InvariantViolated:
+    def _fail(self, replica: CheckedCore, what: str) -> InvariantViolated:
         return InvariantViolated(f"group {self._group}, replica {replica.replica}: {what}")
 
-    def _check_monotonic(self, replica: Replica, status: Status, seen: _Seen) -> None:
+    def _check_monotonic(self, replica: CheckedCore, status: Status, seen: _Seen) -> None:
         if seen.life is replica:
             if status.term < seen.term:
                 raise self._fail(replica, f"its term fell from {seen.term} to {status.term}")
@@ -141,14 +141,14 @@ class SafetyChecker:
         if status.applied_index > status.commit_index:
             raise self._fail(replica, f"applied {status.applied_index}, committed only {status.commit_index}")
 
-    def _check_leader(self, replica: Replica, status: Status) -> None:
+    def _check_leader(self, replica: CheckedCore, status: Status) -> None:
         """Election safety."""
         if status.role is Role.LEADER:
             known = self._leaders.setdefault(status.term, replica.replica)
             if known != replica.replica:
                 raise self._fail(replica, f"leads term {status.term}, as replica {known} did")
 
-    def _check_log(self, replica: Replica, status: Status, seen: _Seen) -> None:
+    def _check_log(self, replica: CheckedCore, status: Status, seen: _Seen) -> None:
         """Log matching. It is enough to check that (index, term) determines the entry and the term of the one before:
         by induction it then determines all entries before."""
         terms = seen.terms
@@ -174,7 +174,7 @@ class SafetyChecker:
                     replica, f"entry {index} of term {entry.term} is not, or does not follow, what others hold there"
                 )
 
-    def _check_commits(self, replica: Replica, status: Status, seen: _Seen) -> None:
+    def _check_commits(self, replica: CheckedCore, status: Status, seen: _Seen) -> None:
         """State-machine safety."""
         for index in range(max(seen.commit_index + 1, status.first_index), status.commit_index + 1):
             entry = replica.entry(index)
@@ -188,7 +188,7 @@ class SafetyChecker:
                 self._committed[index] = (found, status.term)
         seen.commit_index = status.commit_index
 
-    def _check_completeness(self, replica: Replica, status: Status) -> None:
+    def _check_completeness(self, replica: CheckedCore, status: Status) -> None:
         """Leader completeness, checked once for each leader's term."""
         seen = self._seen[replica.replica]
         if status.role is not Role.LEADER or seen.led_term == status.term:
@@ -201,7 +201,7 @@ class SafetyChecker:
             if entry is None or identity(entry) != found:
                 raise self._fail(replica, f"leads term {status.term} without entry {index}, committed in term {term}")
 
-    def _check_configuration(self, replica: Replica, status: Status) -> None:
+    def _check_configuration(self, replica: CheckedCore, status: Status) -> None:
         """Joint consensus: no two configurations that can decide at the same time have quorums without a common
         member."""
         if status.configuration is None:
@@ -228,7 +228,7 @@ class SafetyChecker:
     def _is_later(self, one: _InForce) -> bool:
         return self._settled is None or one.index > self._settled.index
 
-    def _configuration_before(self, replica: Replica, status: Status, index: int) -> _InForce | None:
+    def _configuration_before(self, replica: CheckedCore, status: Status, index: int) -> _InForce | None:
         """The last configuration below `index` in the same log; None if it can't be known."""
         for below in range(index - 1, status.first_index - 1, -1):
             entry = replica.entry(below)
@@ -238,7 +238,7 @@ class SafetyChecker:
             return None
         return _InForce(0, 0, self._origin)
 
-    def _check_siblings(self, replica: Replica, now: _InForce) -> None:
+    def _check_siblings(self, replica: CheckedCore, now: _InForce) -> None:
         """Only a replica whose log holds the last committed configuration can win an election. The quorums of any two
         such replicas must overlap."""
         settled = self._settled

@@ -50,7 +50,7 @@ def hash_of(rows: Iterable[AsleepRow]) -> int:
     return int.from_bytes(digest.digest(), "little")
 
 
-class Asleep:
+class QuiescentGroups:
     """Rows of sleeping groups that one of two nodes leads, and their hash."""
 
     __slots__ = ("_hash", "rows")
@@ -104,9 +104,9 @@ class _Pair:
     __slots__ = ("answer", "followed", "incarnation", "leader", "led", "list_next", "replicas", "since_ms")
 
     def __init__(self) -> None:
-        self.led = Asleep()
+        self.led = QuiescentGroups()
         """Groups that sleep under a leader here, with a replica there."""
-        self.followed = Asleep()
+        self.followed = QuiescentGroups()
         """Groups that sleep here under a leader there."""
         self.replicas = _Watch()
         """Watches for answers, on behalf of `led`."""

@@ -22,7 +22,7 @@ from paramserver.consensus.storage.wal.tables import Mark
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Held:
+class SurvivingLog:
     """What a forgetful replica still holds: all entries up to `last_index`, with those that its snapshot covers.
     `replica` 0: the bootstrap's. `why`: why it may have held more."""
 
@@ -37,7 +37,7 @@ class Held:
     why: str
 
 
-def held(filesystem: FileSystem, folder: str, identity: Identity, group: GroupId) -> Held:
+def held(filesystem: FileSystem, folder: str, identity: Identity, group: GroupId) -> SurvivingLog:
     """What the next start would find; nothing is written. Raises `LossRefused` if this folder has no such loss, and the
     errors of reading the log."""
     log = read_log(filesystem, f"{folder}/wal", identity)
@@ -59,7 +59,7 @@ def held(filesystem: FileSystem, folder: str, identity: Identity, group: GroupId
         _check_snapshot(filesystem, folder, group, snapshot)
     base = (snapshot.index, snapshot.term) if snapshot is not None else (0, 0)
     last = (entries[-1][0], entries[-1][1].term) if entries else base
-    return Held(
+    return SurvivingLog(
         group=group,
         replica=found.create.replica if found.create is not None else 0,
         term=found.hard_state.term,
@@ -79,7 +79,7 @@ def accept_loss(
     group: GroupId,
     keep_up_to: int,
     options: WalOptions | None = None,
-) -> Held:
+) -> SurvivingLog:
     """End the mark. The caller holds the folder's lock. Raises `LossRefused` before anything is written, also if
     `keep_up_to` is not the last index held, because then the operator means another loss; and the errors of opening a
     log."""

@@ -35,7 +35,7 @@ RESTORE = "restore it, or start this node on an empty folder and give its place 
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class ClusterListing:
     """What a node is told of its cluster at each start. `terms`: what never changes, such as the numbers of the first
     nodes. `addresses`: those of all nodes or of some, which may change. Empty: not known."""
 
@@ -71,7 +71,7 @@ class NodeIdentity:
         joined: bool = False,
         lives: dict[NodeId, tuple[int, bytes]] | None = None,
         features: Mapping[NodeId, frozenset[str]] | None = None,
-        listed: Listed | None = None,
+        listed: ClusterListing | None = None,
         protocol: str = RAFT,
     ) -> None:
         self._filesystem = filesystem
@@ -85,16 +85,16 @@ class NodeIdentity:
         self._joined = joined
         self._lives = dict(lives or {})
         self._features = dict(features or {})
-        self._listed = listed or Listed()
+        self._listed = listed or ClusterListing()
         self.changing = threading.Lock()
 
     @property
-    def listed(self) -> Listed:
+    def listed(self) -> ClusterListing:
         """From the last start whose addresses the cluster has on record."""
         return self._listed
 
     @_alone
-    def take_up(self, listed: Listed) -> None:
+    def take_up(self, listed: ClusterListing) -> None:
         """The cluster has these addresses on record: store them."""
         if self._listed != listed:
             self._listed = listed
@@ -249,7 +249,7 @@ def load_or_create(
     node: NodeId,
     *,
     random_bytes: Callable[[int], bytes] = os.urandom,
-    listed: Listed | None = None,
+    listed: ClusterListing | None = None,
     formerly: bytes = b"",
 ) -> NodeIdentity:
     """The identity of a data folder. A new folder gets one, which is durable when this returns. `listed`: from this
@@ -274,7 +274,7 @@ def load_or_create(
         raw = read_small(filesystem, path, FILE_BYTES_MAX)
     except OSError as error:
         raise StorageFailed(f"reading {path}: {error}") from error
-    return _loaded(filesystem, directory, (cluster, formerly), node, raw, listed or Listed())
+    return _loaded(filesystem, directory, (cluster, formerly), node, raw, listed or ClusterListing())
 
 
 def read_identity(filesystem: FileSystem, directory: str) -> dict[str, Any]:
@@ -289,7 +289,12 @@ def read_identity(filesystem: FileSystem, directory: str) -> dict[str, Any]:
 
 
 def _loaded(
-    filesystem: FileSystem, directory: str, clusters: tuple[bytes, bytes], node: NodeId, raw: bytes, listed: Listed
+    filesystem: FileSystem,
+    directory: str,
+    clusters: tuple[bytes, bytes],
+    node: NodeId,
+    raw: bytes,
+    listed: ClusterListing,
 ) -> NodeIdentity:
     path = f"{directory}/{_FILE}"
     content = _parse(path, raw)
@@ -315,7 +320,7 @@ def _loaded(
             int(peer): (int(number), bytes.fromhex(life)) for peer, (number, life) in content.get("lives", {}).items()
         },
         features={int(peer): frozenset(names) for peer, names in content.get("features", {}).items()},
-        listed=Listed(
+        listed=ClusterListing(
             content.get("terms", ""), {int(one): address for one, address in content.get("addresses", {}).items()}
         ),
     )

@@ -24,7 +24,7 @@ _GROUP_FOLDER = re.compile(r"group-(\d{1,10})")
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ProblemLocation:
     """A problem and where it is. `offset` in bytes; -1: the file as a whole."""
 
     path: str
@@ -180,14 +180,14 @@ def _groups(found: Recovered) -> Iterator[GroupInfo]:
         )
 
 
-def dump_log(filesystem: FileSystem, directory: str) -> Iterator[RecordInfo | Place]:
+def dump_log(filesystem: FileSystem, directory: str) -> Iterator[RecordInfo | ProblemLocation]:
     """Every record of the log's segments in the order of batches, with the damaged places in between. Raises the same
     errors as `inspect_log`."""
     for row in read_log(filesystem, directory, None).segments:
         yield from _dump_segment(filesystem, segment_path(directory, row.number), row)
 
 
-def _dump_segment(filesystem: FileSystem, path: str, row: SegmentRow) -> Iterator[RecordInfo | Place]:
+def _dump_segment(filesystem: FileSystem, path: str, row: SegmentRow) -> Iterator[RecordInfo | ProblemLocation]:
     file = filesystem.open(path)
     try:
         data = file.pread(row.end, 0)
@@ -198,7 +198,7 @@ def _dump_segment(filesystem: FileSystem, path: str, row: SegmentRow) -> Iterato
         try:
             batch = read_batch(data, offset, row.number, expected)
         except BadBatch as error:
-            yield Place(path, offset, f"batch {expected}: {error}")
+            yield ProblemLocation(path, offset, f"batch {expected}: {error}")
             offset, expected = find_batch(data, offset, row.number, above=expected)
             continue
         for header in batch.headers:
@@ -227,15 +227,15 @@ def _record(data: bytes, header: Header) -> RecordInfo:
 
 def inspect_snapshots(
     filesystem: FileSystem, directory: str, recorded: dict[GroupId, SnapshotMeta]
-) -> Iterator[SnapshotInfo | Place]:
-    """Check every byte of every snapshot file. `recorded`: the snapshots that the log names. A `Place` is a foreign
-    file. Raises `StorageFailed`."""
+) -> Iterator[SnapshotInfo | ProblemLocation]:
+    """Check every byte of every snapshot file. `recorded`: the snapshots that the log names. A `ProblemLocation` is a
+    foreign file. Raises `StorageFailed`."""
     store = SnapshotFiles(filesystem, directory, read_only=True)
     missing = dict(recorded)
     for folder in filesystem.listdir(directory) if filesystem.exists(directory) else []:
         match = _GROUP_FOLDER.fullmatch(folder)
         if match is None:
-            yield Place(f"{directory}/{folder}", -1, "a foreign file")
+            yield ProblemLocation(f"{directory}/{folder}", -1, "a foreign file")
             continue
         group = int(match.group(1))
         for name in filesystem.listdir(f"{directory}/{folder}"):
@@ -244,7 +244,7 @@ def inspect_snapshots(
             if name.endswith(HALF_WRITTEN):
                 yield SnapshotInfo(group, path, "half-written")
             elif name == snapshot_id:
-                yield Place(path, -1, "a foreign file")
+                yield ProblemLocation(path, -1, "a foreign file")
             else:
                 if group in missing and missing[group].snapshot_id == snapshot_id:
                     del missing[group]

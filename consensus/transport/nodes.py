@@ -19,7 +19,7 @@ import grpc.aio
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.transport.errors import FolderOutdated, FolderReplaced, IntroductionRefused
 from paramserver.consensus.transport.grpc.arguments import OpenChannel
-from paramserver.consensus.transport.grpc.introduction import Folder, Introductions
+from paramserver.consensus.transport.grpc.introduction import DirectoryIdentity, Introductions
 from paramserver.consensus.transport.grpc.service import PeerService
 from paramserver.consensus.transport.interface import Channel, Envelope, Post, Receiver
 from paramserver.consensus.transport.options import TransportOptions
@@ -42,7 +42,7 @@ class NodeTransport:
     def __init__(
         self,
         *,
-        folder: Folder,
+        folder: DirectoryIdentity,
         incarnation: int,
         addresses: Mapping[NodeId, str],
         open_channel: OpenChannel,

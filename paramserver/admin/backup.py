@@ -24,6 +24,7 @@ from paramserver.admin import status
 from paramserver.admin.backup_folder import (
     GO_ON,
     BackupError,
+    BackupWriter,
     Manifest,
     Progress,
     StoredFile,
@@ -31,7 +32,6 @@ from paramserver.admin.backup_folder import (
     StoredModel,
     StoredRound,
     StoredVersion,
-    Unfinished,
 )
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
@@ -44,17 +44,17 @@ from paramserver.model.spec import Mode, ModelSpec, NonFinite
 from paramserver.numerics.tables.keys import HASHES_END
 from paramserver.numerics.types import FLOAT
 from paramserver.server.shard.tables.store.arrays import fingerprint_of
-from paramserver.server.shard.tables.store.state import Counters, digest_of
+from paramserver.server.shard.tables.store.state import PartCounters, digest_of
 from paramserver.wire.block_runs import blocks_in
 from paramserver.worker.api.client import Client
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.save import needed_rates
-from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
+from paramserver.worker.cluster.catalogue import Description, PublishedVersion, RoundRoster
 from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, RankTaken
-from paramserver.worker.publish.contents import Contents
+from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.publisher import KEEP_MAX, Publisher
 from paramserver.worker.publish.subscriber import Subscriber
 
@@ -88,7 +88,7 @@ def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[in
                 rows[part] += len(share.hashes)
                 fingerprints[part] += fingerprint_of(share.hashes, share.steps, share.values)
         for part in range(parts):
-            counters = Counters(rows=rows[part], admitted=rows[part], updates=table.updates)
+            counters = PartCounters(rows=rows[part], admitted=rows[part], updates=table.updates)
             digest = digest_of(versions[part], fingerprints[part] % HASHES_END, counters)
             digests.setdefault(part, []).append(digest)
     found = {}
@@ -98,7 +98,7 @@ def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[in
     return found
 
 
-class Report(Protocol):
+class BackupProgress(Protocol):
     """Tells people how far it is."""
 
     def line(self, text: str) -> None: ...
@@ -110,7 +110,7 @@ class Leaderless(BackupError):
     """A group serves nobody. Nothing was changed."""
 
 
-class Occupied(BackupError):
+class ClusterNotEmpty(BackupError):
     """The cluster has what is not of this backup. Nothing was changed."""
 
 
@@ -128,7 +128,7 @@ def _led(admin: Admin) -> ClusterView:
         time.sleep(POLL_S)
 
 
-def _patiently(name: str, work: Callable[[], T], report: Report) -> T:
+def _patiently(name: str, work: Callable[[], T], report: BackupProgress) -> T:
     """The result. Somebody else may be saving, loading or deleting a model, or a command before this one was killed
     while it did, and its lease has not ended."""
     until, told = time.monotonic() + PATIENCE_S, False
@@ -149,7 +149,7 @@ def _patiently(name: str, work: Callable[[], T], report: Report) -> T:
 # --- create
 
 
-def create(client: Client, admin: Admin, to: Unfinished, *, timeout_s: float, report: Report) -> Manifest:
+def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, report: BackupProgress) -> Manifest:
     """Finish the backup in the folder. `timeout_s`: for each model, and each published version. Raises BackupError,
     AdminError, ParameterServerError; what is done by then stays, and the next call goes on behind it."""
     view = _led(admin)
@@ -168,7 +168,7 @@ def create(client: Client, admin: Admin, to: Unfinished, *, timeout_s: float, re
     raise BackupError(f"models were deleted or loaded during each of {CUTS_MAX} attempts", GO_ON)
 
 
-def _write(client: Client, to: Unfinished, cut: Cut, timeout_s: float, report: Report) -> Manifest:
+def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress) -> Manifest:
     now = {(one.model, one.generation, cut.step(one), needed_rates(one.rates, cut.step(one))) for one in cut.trained}
     # Whole ones before the newest, too. Others are differences, kept for readers: each would take the size of a whole.
     wanted = {
@@ -203,7 +203,7 @@ def _write(client: Client, to: Unfinished, cut: Cut, timeout_s: float, report: R
     return to.finish()
 
 
-def _check_room(to: Unfinished, cut: Cut, wanted: Mapping[str, Sequence[PublishedVersion]]) -> None:
+def _check_room(to: BackupWriter, cut: Cut, wanted: Mapping[str, Sequence[PublishedVersion]]) -> None:
     there = {one.model for one in to.manifest.models}
     sizes = [_size(model) for model in cut.trained if model.model not in there]
     needed = sum(sizes) + max(filter(is_large, sizes), default=0)  # a large model passes through temporary files
@@ -219,7 +219,7 @@ def _size(model: Description) -> int:
 
 
 def _save(
-    client: Client, to: Unfinished, cut: Cut, model: Description, timeout_s: float, report: Report
+    client: Client, to: BackupWriter, cut: Cut, model: Description, timeout_s: float, report: BackupProgress
 ) -> StoredModel:
     name, file, pinned = model.spec.name, f"model-{model.model}.npz", cut.step(model)
     rounds = client.rounds(name) if model.spec.mode is Mode.ROUNDS else []
@@ -237,7 +237,7 @@ def _save(
     return StoredModel(name, model.model, model.generation, saved.step, stored, _rounds(rounds, saved.step), rates)
 
 
-def _rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
+def _rounds(rounds: Sequence[RoundRoster], step: int) -> tuple[StoredRound, ...]:
     """Those that the version has."""
     return tuple(
         StoredRound(
@@ -254,13 +254,13 @@ def _rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
 
 def _versions(
     client: Client,
-    to: Unfinished,
+    to: BackupWriter,
     cut: Cut,
     model: Description,
     wanted: Sequence[PublishedVersion],
     files: dict[str, StoredFile],
     timeout_s: float,
-    report: Report,
+    report: BackupProgress,
 ) -> list[StoredVersion]:
     """Oldest first. Older ones may go while they are read, unless the cut needs them. `files`: by digest."""
     name = model.spec.name
@@ -294,7 +294,7 @@ def _weights(version: PublishedVersion) -> str:
 
 
 def restore(
-    client: Client, admin: Admin, folder: Path, manifest: Manifest, *, timeout_s: float, report: Report
+    client: Client, admin: Admin, folder: Path, manifest: Manifest, *, timeout_s: float, report: BackupProgress
 ) -> tuple[int, ...]:
     """Restore a backup whose files were checked. `timeout_s`: for each model, and each published version. Returns nodes
     that do not know the tokens yet. What was restored stays if it fails, and the next call goes on behind it. Raises
@@ -333,7 +333,7 @@ def lock_token_floor(manifest: Manifest, now_s: float) -> int:
     return manifest.lock_token + round(elapsed_s * 1e6)
 
 
-def _load(client: Client, folder: Path, model: StoredModel, timeout_s: float, report: Report) -> None:
+def _load(client: Client, folder: Path, model: StoredModel, timeout_s: float, report: BackupProgress) -> None:
     path = folder / model.stored.file
 
     def load() -> None:
@@ -405,7 +405,7 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
         else:
             others.append(f"{name}, which differs from the backup")
     if others:
-        raise Occupied(
+        raise ClusterNotEmpty(
             f"the cluster already has models: {listed(others)}",
             "restore into a new cluster, or load single files with paramserver model load",
         )
@@ -421,7 +421,9 @@ def _is(client: Client, model: Description, path: Path) -> bool:
     return bool(compared.nodes) and not compared.differing and not compared.trained
 
 
-def _publish(client: Client, folder: Path, versions: Sequence[StoredVersion], timeout_s: float, report: Report) -> None:
+def _publish(
+    client: Client, folder: Path, versions: Sequence[StoredVersion], timeout_s: float, report: BackupProgress
+) -> None:
     """Versions of one name, oldest first. One that is there is left as it is."""
     name = versions[0].name
     keep = min(len(versions), KEEP_MAX)
@@ -433,7 +435,7 @@ def _publish(client: Client, folder: Path, versions: Sequence[StoredVersion], ti
             if one.version <= newest:
                 report.line(f"{name}: published version {one.version} is already restored")
                 continue
-            contents = Contents(np.fromfile(folder / one.stored.file, np.uint8))
+            contents = NamedTensors(np.fromfile(folder / one.stored.file, np.uint8))
             made = to.publish(contents, version=one.version, timeout=timeout_s)
             if made.digest != one.digest:
                 raise BackupError(f"{name}: version {one.version} has a different digest than in the backup")

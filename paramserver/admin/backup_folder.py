@@ -155,7 +155,7 @@ class Manifest:
 
 
 @dataclass(slots=True)
-class Unfinished:
+class BackupWriter:
     """A backup that is being made, by this process alone."""
 
     folder: Path
@@ -214,7 +214,7 @@ class Unfinished:
     def free_bytes(self) -> int:
         return shutil.disk_usage(self.folder).free
 
-    def __enter__(self) -> Unfinished:
+    def __enter__(self) -> BackupWriter:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -224,7 +224,7 @@ class Unfinished:
         os.close(self._lock)
 
 
-def open_new(folder: Path) -> Unfinished:
+def open_new(folder: Path) -> BackupWriter:
     """An empty folder, which is made if it is missing, or one in which a backup was begun. Raises WrongFolder."""
     shown = repr(str(folder))
     try:
@@ -251,7 +251,7 @@ def open_new(folder: Path) -> Unfinished:
             )
         if not os.access(folder, os.W_OK | os.X_OK):
             raise WrongFolder(f"{shown} is not writable by this user", "choose another directory")
-        return Unfinished(folder, _read(folder / UNFINISHED) if UNFINISHED in names else Manifest(), lock, made)
+        return BackupWriter(folder, _read(folder / UNFINISHED) if UNFINISHED in names else Manifest(), lock, made)
     except BaseException:
         os.close(lock)
         raise

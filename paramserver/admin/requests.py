@@ -1,8 +1,8 @@
 """Requests of an operator to group 0's leader, wherever it is: show nodes, groups and moves, or change them.
 
 Owns the search for the leader, and the session under which a change is sent, so that group 0 makes it once however
-often it is sent. Invariants: protobuf stops here; a final refusal raises `Refused` with cause and hint; anything else
-is tried again until the time is up. Must not know: command lines.
+often it is sent. Invariants: protobuf stops here; a final refusal raises `RequestRejected` with cause and hint;
+anything else is tried again until the time is up. Must not know: command lines.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class AdminError(Exception):
         self.reason = reason
 
 
-class Refused(AdminError):
+class RequestRejected(AdminError):
     pass
 
 
@@ -144,7 +144,7 @@ class PlannedChange:
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class RebalanceRound:
     """One round of a rebalance; `ReshapeResponse` explains the fields."""
 
     planned: PlannedChange
@@ -169,7 +169,7 @@ class TokenView:
 
 
 @dataclass(frozen=True, slots=True)
-class Tokens:
+class TokenList:
     """`behind`: nodes that have not confirmed the change yet."""
 
     tokens: tuple[TokenView, ...]
@@ -205,20 +205,20 @@ class Admin:
         """`request` says what to change; session, sequence number and `dry_run` are filled in here."""
         return self._reshape(request, dry_run).planned
 
-    def rebalance(self, wanted: pb.Rebalance, *, dry_run: bool = False) -> Round:
+    def rebalance(self, wanted: pb.Rebalance, *, dry_run: bool = False) -> RebalanceRound:
         """Start the next round. Repeat the call until the result is `settled`."""
         try:
             return self._reshape(pb.ReshapeRequest(rebalance=wanted), dry_run)
-        except Refused as refused:
+        except RequestRejected as refused:
             if refused.code != "INVALID_ARGUMENT" or not refused.cause.startswith("kind"):
                 raise
-            raise Refused(
+            raise RequestRejected(
                 "the leader of the metadata group (group 0) is an older version, which cannot rebalance",
                 "upgrade all servers first; until then, use paramserver group move or drain one node at a time",
                 code="FAILED_PRECONDITION",
             ) from None
 
-    def _reshape(self, request: pb.ReshapeRequest, dry_run: bool) -> Round:
+    def _reshape(self, request: pb.ReshapeRequest, dry_run: bool) -> RebalanceRound:
         request.dry_run = dry_run
         if not dry_run:
             self._open_session()
@@ -226,9 +226,9 @@ class Admin:
             request.session, request.sequence, request.secret = self._session, self._sequence, self._secret
         answer = self._ask("Reshape", request)
         planned = PlannedChange(tuple(answer.steps), tuple(answer.arithmetic), tuple(answer.moves))
-        return Round(planned, answer.settled, answer.moves_left, answer.waiting, tuple(answer.outcome))
+        return RebalanceRound(planned, answer.settled, answer.moves_left, answer.waiting, tuple(answer.outcome))
 
-    def create_token(self, role: str, models: str = "", life_s: int = 0) -> tuple[str, Tokens]:
+    def create_token(self, role: str, models: str = "", life_s: int = 0) -> tuple[str, TokenList]:
         """Returns the whole token, which no server can tell again. `life_s` 0: for ever."""
         token, secret = secrets.token_hex(4), secrets.token_urlsafe(32)
         made = pb.AccessToken(
@@ -237,10 +237,10 @@ class Admin:
         answer = self._ask("Tokens", pb.TokensRequest(create=made, life_s=life_s))
         return f"pst_{token}_{secret}", _tokens(answer)
 
-    def revoke_token(self, token: str) -> Tokens:
+    def revoke_token(self, token: str) -> TokenList:
         return _tokens(self._ask("Tokens", pb.TokensRequest(revoke=pb.RevokeToken(token=token))))
 
-    def tokens(self) -> Tokens:
+    def tokens(self) -> TokenList:
         return _tokens(self._ask("Tokens", pb.TokensRequest()))
 
     def restore_tokens(self, tokens: Sequence[StoredToken], *, check_only: bool = False) -> tuple[int, ...]:
@@ -321,7 +321,9 @@ class Admin:
                     turn = 0
                     continue
                 if not refusal.retryable and refusal.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED"):
-                    raise Refused(refusal.message, refusal.hint, code=refusal.code, reason=refusal.reason) from None
+                    raise RequestRejected(
+                        refusal.message, refusal.hint, code=refusal.code, reason=refusal.reason
+                    ) from None
                 said[address] = refusal.message
                 leader = refusal.leader_address
                 if refusal.reason is Reason.NOT_LEADER and leader and leader != address:
@@ -340,12 +342,12 @@ class Admin:
             return answer
 
     def _identity(self) -> ClusterIdentity | None:
-        """Of the cluster that the servers belong to; None if none answers. Raises `Refused` if they belong to different
-        ones."""
+        """Of the cluster that the servers belong to; None if none answers. Raises `RequestRejected` if they belong to
+        different ones."""
         try:
             found = cluster_of(self.servers, timeout_s=min(self.timeout_s / 2, LEARN_TIMEOUT_S))
         except Refusal as refusal:
-            raise Refused(refusal.message, refusal.hint, code=refusal.code) from None
+            raise RequestRejected(refusal.message, refusal.hint, code=refusal.code) from None
         if found is None:
             return None
         self._others = sorted(addresses_of(found))
@@ -370,9 +372,9 @@ def _refusal(error: grpc.RpcError, address: str) -> Refusal:
     return found if told else Refusal.from_detail(error.code().name, cause_of(error, address), None)
 
 
-def _tokens(message: pb.TokensResponse) -> Tokens:
+def _tokens(message: pb.TokensResponse) -> TokenList:
     found = [TokenView(one.token, TOKEN_ROLES[one.role - 1], one.models, one.ends_s) for one in message.tokens]
-    return Tokens(tuple(found), tuple(message.behind))
+    return TokenList(tuple(found), tuple(message.behind))
 
 
 def _view(message: pb.MembersDescription) -> ClusterView:

@@ -1,7 +1,7 @@
 """Asks nodes for their status, one or all of a cluster.
 
 Owns the snapshots, which are frozen values: protobuf stops here. Invariant: a node that does not answer is an
-`Unreachable` with a reason, never an exception. Must not know: processes.
+`UnreachableNode` with a reason, never an exception. Must not know: processes.
 """
 
 from __future__ import annotations
@@ -175,7 +175,7 @@ class NodeSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class Unreachable:
+class UnreachableNode:
     """A node that did not answer. `node`: 0 if only its address is known."""
 
     address: str
@@ -183,7 +183,7 @@ class Unreachable:
     node: int = 0
 
 
-Answer = NodeSnapshot | Unreachable
+Answer = NodeSnapshot | UnreachableNode
 
 
 @contextlib.contextmanager
@@ -204,7 +204,7 @@ def ask(
     cluster: ClusterIdentity | None = None,
 ) -> Answer:
     """Ask one node. `model`: whose blocks; 0: all. `cluster` None: a server of any cluster may answer. Gives
-    `Unreachable` for errors of the network, and for a server that does not belong to `cluster`."""
+    `UnreachableNode` for errors of the network, and for a server that does not belong to `cluster`."""
     with open_channel(address) as channel:
         stub: Any = paramserver_pb2_grpc.AdminStub(channel)
         request = paramserver_pb2.StatusRequest(blocks=blocks, model=model)
@@ -215,9 +215,9 @@ def ask(
                 check(cluster, ClusterIdentity(found.cluster), address)
             return _node(found)
         except grpc.RpcError as error:
-            return Unreachable(address=address, cause=cause_of(error, address))
+            return UnreachableNode(address=address, cause=cause_of(error, address))
         except Refusal as refusal:
-            return Unreachable(address=address, cause=refusal.message)
+            return UnreachableNode(address=address, cause=refusal.message)
 
 
 def ask_all(
@@ -271,7 +271,7 @@ def ask_cluster(
     servers: Sequence[str], *, blocks: bool = False, model: int = 0, timeout_s: float = ASK_TIMEOUT_S
 ) -> tuple[Answer, ...]:
     """Every node of the cluster that these servers belong to; where another cluster answers now, the node is
-    `Unreachable`. Raises `Refusal` for servers of different clusters."""
+    `UnreachableNode`. Raises `Refusal` for servers of different clusters."""
     addresses = everybody(servers, timeout_s=timeout_s)
     described = cluster_of(servers, timeout_s=timeout_s)
     cluster = identity_of(described) if described is not None else None
@@ -290,7 +290,7 @@ def named(answers: Sequence[Answer], *, timeout_s: float = ASK_TIMEOUT_S) -> tup
         return tuple(answers)
     numbers = {one.address: one.node for one in described.nodes}
     return tuple(
-        replace(answer, node=numbers.get(answer.address, 0)) if isinstance(answer, Unreachable) else answer
+        replace(answer, node=numbers.get(answer.address, 0)) if isinstance(answer, UnreachableNode) else answer
         for answer in answers
     )
 

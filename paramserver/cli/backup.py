@@ -33,8 +33,8 @@ LINE_S = 10.0
 """Between two lines about the same file, where there is no terminal."""
 
 
-class Lines:
-    """`paramserver.admin.backup.Report` on a stream."""
+class ProgressLines:
+    """`paramserver.admin.backup.BackupProgress` on a stream."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -60,7 +60,7 @@ class Lines:
 @contextlib.contextmanager
 def _told() -> Iterator[None]:
     """Errors end the command, with a cause, a hint and an exit code."""
-    from paramserver.admin.backup import Leaderless, Occupied
+    from paramserver.admin.backup import ClusterNotEmpty, Leaderless
     from paramserver.admin.backup_folder import BackupError, WrongFolder
     from paramserver.admin.requests import AdminError
 
@@ -76,7 +76,7 @@ def _told() -> Iterator[None]:
         code = codes.CHECK_FAILED
         if isinstance(error, WrongFolder):
             code = codes.USAGE
-        elif isinstance(error, Occupied):
+        elif isinstance(error, ClusterNotEmpty):
             code = codes.REFUSED
         elif isinstance(error, Leaderless):
             code = codes.UNREACHABLE
@@ -86,7 +86,7 @@ def _told() -> Iterator[None]:
 def _create(values: flags.Values) -> int:
     from paramserver.admin import backup, backup_folder
 
-    report = Lines(sys.stderr if values["json"] else sys.stdout)
+    report = ProgressLines(sys.stderr if values["json"] else sys.stdout)
     with _told(), backup_folder.open_new(Path(values["DIR"])) as to:
         with connected(values, ASK_TIMEOUT_S) as client:
             made = backup.create(client, admin_of(values), to, timeout_s=values["timeout"], report=report)
@@ -95,7 +95,7 @@ def _create(values: flags.Values) -> int:
 
 
 def _verify(values: flags.Values) -> int:
-    made = _checked(values, Lines(sys.stderr))
+    made = _checked(values, ProgressLines(sys.stderr))
     if not values["json"]:
         rows = [
             (escape(one.name), "model", str(one.step), str(one.stored.size), one.stored.file) for one in made.models
@@ -109,7 +109,7 @@ def _verify(values: flags.Values) -> int:
     return codes.OK
 
 
-def _checked(values: flags.Values, report: Lines) -> Manifest:
+def _checked(values: flags.Values, report: ProgressLines) -> Manifest:
     from paramserver.admin import backup_folder
 
     folder = Path(values["DIR"])
@@ -123,8 +123,8 @@ def _checked(values: flags.Values, report: Lines) -> Manifest:
 def _restore(values: flags.Values) -> int:
     from paramserver.admin import backup
 
-    report = Lines(sys.stderr if values["json"] else sys.stdout)
-    made = _checked(values, Lines(sys.stderr))
+    report = ProgressLines(sys.stderr if values["json"] else sys.stdout)
+    made = _checked(values, ProgressLines(sys.stderr))
     with _told():
         admin = admin_of(values)
         with connected(values, ASK_TIMEOUT_S) as client:

@@ -179,9 +179,9 @@ def once(line: str, said: set[str], stream: TextIO) -> None:
 
 
 def command_error(error: AdminError) -> CommandError:
-    from paramserver.admin.requests import Refused
+    from paramserver.admin.requests import RequestRejected
 
-    if isinstance(error, Refused):
+    if isinstance(error, RequestRejected):
         code = codes.USAGE if error.code in ("INVALID_ARGUMENT", "NOT_FOUND") else codes.REFUSED
         return CommandError(error.cause, error.hint, code=code)
     return CommandError(error.cause, error.hint, code=codes.UNREACHABLE)

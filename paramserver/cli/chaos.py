@@ -32,7 +32,7 @@ from paramserver.cli.protocol import PROTOCOL, server_flags
 from paramserver.logs import now
 
 if TYPE_CHECKING:
-    from paramserver.lab.chaos.plan import Plan
+    from paramserver.lab.chaos.plan import FaultPlan
     from paramserver.lab.chaos.result import ChaosResult
     from paramserver.lab.hosts import Hosts
 
@@ -118,7 +118,7 @@ def _check(values: flags.Values, problems: list[str]) -> None:
     _plan(values, problems)
 
 
-def _plan(values: flags.Values, problems: list[str]) -> Plan | None:
+def _plan(values: flags.Values, problems: list[str]) -> FaultPlan | None:
     """Adds to `problems` what is wrong with it."""
     from paramserver.lab.chaos.plan_file import PlanError, load, narrowed
     from paramserver.lab.chaos.schedule import skipped
@@ -190,7 +190,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
     return codes.OK if result.passed else codes.CHECK_FAILED
 
 
-def _network(values: flags.Values, plan: Plan) -> str:
+def _network(values: flags.Values, plan: FaultPlan) -> str:
     """The value of --network, or "" if no fault of the plan can run on namespaces."""
     from paramserver.lab.chaos.schedule import on_hosts
 

@@ -50,7 +50,7 @@ class Flag(NamedTuple):
         return self.name.removeprefix("--").replace("-", "_")
 
 
-class Told(NamedTuple):
+class FlagDefault(NamedTuple):
     """A flag's value from elsewhere than the command line. `name`: what it is called there; `source`: where, as the end
     of that name."""
 
@@ -129,7 +129,7 @@ def read(
     parsed: argparse.Namespace,
     unknown: Sequence[str],
     others: Sequence[str] = (),
-    elsewhere: Mapping[str, Told] | None = None,
+    elsewhere: Mapping[str, FlagDefault] | None = None,
 ) -> tuple[Values, list[str]]:
     """The values, and all problems. `unknown`: words that argparse did not recognize. `others`: more flags to suggest.
     `elsewhere`: by key, what counts for flags that were not given."""

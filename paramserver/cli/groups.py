@@ -101,7 +101,7 @@ def unanswered(answers: Sequence[Answer]) -> CommandError:
     """Where no node told anything."""
     from paramserver.admin import status
 
-    causes = "; ".join(f"{one.address}: {one.cause}" for one in answers if isinstance(one, status.Unreachable))
+    causes = "; ".join(f"{one.address}: {one.cause}" for one in answers if isinstance(one, status.UnreachableNode))
     hint = "check that the servers are running and that the addresses in --servers are correct"
     if "UNAUTHENTICATED" in causes:
         hint = (
@@ -209,7 +209,7 @@ def _transfer(values: flags.Values) -> int:
 
 
 def _move(values: flags.Values) -> int:
-    from paramserver.admin.requests import Refused
+    from paramserver.admin.requests import RequestRejected
     from paramserver.v1 import paramserver_pb2 as pb
 
     group, source, target = values["GROUP"], values["from"], values["to"]
@@ -219,7 +219,9 @@ def _move(values: flags.Values) -> int:
         if found is None or any(move.group == group for move in view.moves):
             return False
         if target not in found.nodes():
-            raise Refused(f"the move of group {group} to node {target} was cancelled; node {source} keeps its replica")
+            raise RequestRejected(
+                f"the move of group {group} to node {target} was cancelled; node {source} keeps its replica"
+            )
         return True
 
     request = pb.ReshapeRequest(move=pb.MoveReplica(group=group, from_node=source, to_node=target))

@@ -52,7 +52,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     committed: dict[int, int] | None = None
     while True:
         answers, groups = look(values["servers"], values["timeout"])
-        silent = [answer for answer in answers if isinstance(answer, status.Unreachable)]
+        silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # A replica that is a moment behind under load has caught up with what was committed at the look before.
         before, committed = committed, commits(answers)
         bound = bound_to(answers, values["without"], before if before is not None else committed)

@@ -25,7 +25,7 @@ from paramserver.logs import now
 
 if TYPE_CHECKING:
     from paramserver.cli.launcher.host_server import HostServer
-    from paramserver.cli.launcher.job import Service
+    from paramserver.cli.launcher.job import ChildService
     from paramserver.cli.launcher.servers import LocalServers
 
 DESCRIPTION = """\
@@ -137,7 +137,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
             watchdog=values["watchdog"] is not None,
         )
         stack.enter_context(interruptible())
-        services: list[Service] = []
+        services: list[ChildService] = []
         if servers:
             stack.enter_context(servers.running())
             services.append(servers)
@@ -165,7 +165,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
             ) from error
 
 
-def _own_servers(values: flags.Values, place: machines.Place, stack: ExitStack) -> LocalServers | HostServer | None:
+def _own_servers(
+    values: flags.Values, place: machines.MachineRole, stack: ExitStack
+) -> LocalServers | HostServer | None:
     from paramserver.cli.launcher.host_server import HostServer
     from paramserver.cli.launcher.servers import LocalServers
 

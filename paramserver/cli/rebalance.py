@@ -19,7 +19,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape
 
 if TYPE_CHECKING:
-    from paramserver.admin.requests import Admin, PlannedChange, Round
+    from paramserver.admin.requests import Admin, PlannedChange, RebalanceRound
 
 POLL_S = 0.3
 SILENT_S = 15.0
@@ -59,12 +59,12 @@ def in_rounds(values: flags.Values, wanted: Any) -> int:
     return codes.OK
 
 
-def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[PlannedChange, Round]:
+def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[PlannedChange, RebalanceRound]:
     """Returns all steps that were taken, and the last round."""
-    from paramserver.admin.requests import PlannedChange, Refused, Round, Unreachable
+    from paramserver.admin.requests import PlannedChange, RebalanceRound, RequestRejected, Unreachable
 
     taken, said = PlannedChange((), (), ()), set[str]()
-    last: Round | None = None
+    last: RebalanceRound | None = None
     responded = time.monotonic()
     while True:
         try:
@@ -81,7 +81,7 @@ def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[Pl
             changes.tell_moves(view, said, stream)
             if left := len(view.moves) + last.moves_left:
                 once(f"moves left: {left}", said, stream)
-        except Refused as refused:
+        except RequestRejected as refused:
             silent = refused.reason == "QUORUM" and "respond" in refused.cause
             if not silent or time.monotonic() > min(deadline, responded + SILENT_S):
                 raise
@@ -91,7 +91,7 @@ def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[Pl
                 raise
             once(f"waiting: {away.cause}", said, stream)
         if time.monotonic() > deadline:
-            return taken, last or Round(taken)
+            return taken, last or RebalanceRound(taken)
         time.sleep(POLL_S)
 
 

@@ -21,7 +21,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape
 
 if TYPE_CHECKING:
     from paramserver.serving.predictors import Maker
-    from paramserver.serving.replica import Replica, Replicas
+    from paramserver.serving.replica import LoadedVersion, LoadedVersions
     from paramserver.serving.sources import Source
 
 DESCRIPTION = """\
@@ -123,10 +123,10 @@ def run(values: flags.Values, problems: list[str]) -> int:
     import paramserver
     from paramserver.consensus.descriptors import raise_limit
     from paramserver.logs import log_to_stderr
-    from paramserver.serving.follower import Follower
-    from paramserver.serving.replica import CannotUse
+    from paramserver.serving.follower import VersionFollower
+    from paramserver.serving.replica import PredictorUnavailable
     from paramserver.serving.service import Service
-    from paramserver.serving.sources import Fixed
+    from paramserver.serving.sources import FileSource
 
     log_to_stderr()
     raise_limit()  # the usual 1,024 are less than its connections
@@ -144,15 +144,15 @@ def run(values: flags.Values, problems: list[str]) -> int:
         hint = "stop the process that uses this address, or choose another with --listen"
         raise CommandError(f"cannot bind {address}: {error.strerror or error}", hint, code=codes.USAGE) from None
 
-    def ready(replica: Replica) -> None:
+    def ready(replica: LoadedVersion) -> None:
         name = escape(values["NAME"])
         print(f"ready name={name} version={replica.version} epoch={replica.epoch} address={address}", flush=True)
 
     with contextlib.ExitStack() as stack:
-        follow: Callable[[Replicas], Source]
+        follow: Callable[[LoadedVersions], Source]
         if values["weights"] is not None:
             with told():
-                follow = partial(Fixed, paramserver.load_weights(values["weights"]))
+                follow = partial(FileSource, paramserver.load_weights(values["weights"]))
         else:
             client = stack.enter_context(connected(values))
             say_if_missing(client, values["NAME"])
@@ -161,11 +161,16 @@ def run(values: flags.Values, problems: list[str]) -> int:
             tables = {option: values[option] for option in ("cache_rows", "refresh_interval", "copy_tables")}
             subscribe = partial(paramserver.Subscriber, **tables)
             follow = partial(
-                Follower, values["NAME"], client=client, connect=connect, tls_problem=tls_problem, subscribe=subscribe
+                VersionFollower,
+                values["NAME"],
+                client=client,
+                connect=connect,
+                tls_problem=tls_problem,
+                subscribe=subscribe,
             )
         try:
             asyncio.run(service.run(follow, ready))
-        except CannotUse as error:
+        except PredictorUnavailable as error:
             hint = "see the traceback in the log, and check the name and --module or --data"
             raise CommandError(escape(error, SENTENCE_MAX), hint) from None
     return codes.OK

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from paramserver.cli import blas, codes, flags, paths, settings
-from paramserver.cli.flags import Flag, Told
+from paramserver.cli.flags import Flag, FlagDefault
 from paramserver.cli.protocol import PROTOCOLS
 from paramserver.server import defaults
 
@@ -140,7 +140,7 @@ PLACE = "127.0.0.1:1"
 """Used in place of addresses that could not be read, so that the rest of the configuration is still checked."""
 
 
-def elsewhere(parsed: argparse.Namespace) -> tuple[dict[str, Told], list[str]]:
+def elsewhere(parsed: argparse.Namespace) -> tuple[dict[str, FlagDefault], list[str]]:
     """What the environment and the file say. Raises `UsageProblems` for a file that cannot be read."""
     variables = settings.from_environment([flag for flag in FLAGS if flag.key != "check_config"])
     path = parsed.config or (variables["config"].text if "config" in variables else "")

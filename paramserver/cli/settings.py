@@ -12,24 +12,24 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paramserver.cli.codes import UsageProblems
-from paramserver.cli.flags import Flag, Told, did_you_mean
+from paramserver.cli.flags import Flag, FlagDefault, did_you_mean
 from paramserver.cli.text import escape
 
 PREFIX = "PARAMSERVER_"
 BYTES_MAX = 1 << 20
 
 
-def from_environment(flags: Sequence[Flag], environment: Mapping[str, str] = os.environ) -> dict[str, Told]:
+def from_environment(flags: Sequence[Flag], environment: Mapping[str, str] = os.environ) -> dict[str, FlagDefault]:
     """Variables that are empty count as not set."""
     found = {}
     for flag in flags:
         name = flag.environment or PREFIX + flag.key.upper()
         if text := environment.get(name, "").strip():
-            found[flag.key] = Told(text, name, " in the environment")
+            found[flag.key] = FlagDefault(text, name, " in the environment")
     return found
 
 
-def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, Told], list[str]]:
+def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, FlagDefault], list[str]]:
     """What the file sets, and what is wrong with its keys. Raises `UsageProblems` for a file that cannot be read: what
     it would have set cannot be judged."""
     import tomllib
@@ -48,7 +48,7 @@ def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, Told], list[s
         hint = 'write each line as KEY = VALUE, with strings in quotes: data-dir = "data/1"'
         raise UsageProblems([f"--config {path}: {error}{typeset(text)}"], hint) from None
     known = {flag.key: flag for flag in flags}
-    found: dict[str, Told] = {}
+    found: dict[str, FlagDefault] = {}
     problems = []
     for name, value in keys.items():
         key = name.replace("-", "_")
@@ -58,7 +58,7 @@ def from_file(path: str, flags: Sequence[Flag]) -> tuple[dict[str, Told], list[s
         elif key in found:
             problems.append(f"key {escape(name)} appears twice in {path}, with - and with _")
         else:
-            found[key] = Told(_text(value), name, f" in {path}")
+            found[key] = FlagDefault(_text(value), name, f" in {path}")
     return found, problems
 
 

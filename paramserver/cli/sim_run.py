@@ -80,7 +80,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.lab.simulation import campaign
 
     kind = "" if values["kind"] == "all" else values["kind"]
-    progress = Progress(len(values["seeds"]))
+    progress = SweepProgress(len(values["seeds"]))
     totals, wall_s, interrupted = campaign.campaign(
         values["seeds"],
         kind=kind,
@@ -100,7 +100,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     return codes.INTERRUPTED if interrupted else codes.OK
 
 
-class Progress:
+class SweepProgress:
     """Lines on standard error, now and then and for each failure."""
 
     def __init__(self, seeds: int) -> None:

@@ -27,20 +27,25 @@ IN_USE = "a server is using this directory, so files may appear or disappear dur
 
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "snapshot verify")
-    from paramserver.consensus.storage.inspection import Place, SnapshotInfo, inspect_snapshots, recorded_snapshots
+    from paramserver.consensus.storage.inspection import (
+        ProblemLocation,
+        SnapshotInfo,
+        inspect_snapshots,
+        recorded_snapshots,
+    )
 
     folder = DataFolder(values["DATA_DIR"])
 
-    def read() -> list[SnapshotInfo | Place]:
+    def read() -> list[SnapshotInfo | ProblemLocation]:
         recorded = recorded_snapshots(folder.filesystem, folder.wal)
         return list(inspect_snapshots(folder.filesystem, folder.snapshots, recorded))
 
-    def whole(found: list[SnapshotInfo | Place]) -> bool:
+    def whole(found: list[SnapshotInfo | ProblemLocation]) -> bool:
         return not any(isinstance(each, SnapshotInfo) and each.problem for each in found)
 
     found = folder.look(read, whole)
     files = [each for each in found if isinstance(each, SnapshotInfo)]
-    foreign = [each for each in found if isinstance(each, Place)]
+    foreign = [each for each in found if isinstance(each, ProblemLocation)]
     ok = whole(found)
     if values["json"]:
         shown = {

@@ -21,7 +21,14 @@ from paramserver.cli.text import SENTENCE_MAX, escape, table, terminal_width, wr
 
 if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
-    from paramserver.admin.status import Answer, BlockSnapshot, GroupSnapshot, NodeSnapshot, RankSnapshot, Unreachable
+    from paramserver.admin.status import (
+        Answer,
+        BlockSnapshot,
+        GroupSnapshot,
+        NodeSnapshot,
+        RankSnapshot,
+        UnreachableNode,
+    )
 
 DESCRIPTION = "Show the cluster's nodes, groups, replicas, models and load, and whether the replicas' digests match."
 EPILOG = "example:\n  paramserver status --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103\n"
@@ -84,7 +91,7 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
     return {
         "placement": asdict(view) if view is not None else None,
         "nodes": [asdict(node) for node in status.reached(answers)],
-        "unreachable": [asdict(answer) for answer in answers if isinstance(answer, status.Unreachable)],
+        "unreachable": [asdict(answer) for answer in answers if isinstance(answer, status.UnreachableNode)],
         "leaders": {str(group): node for group, node in status.leaders(answers).items()},
         "stopped": [asdict(one) for one in stopped(answers)],
         "load": load.as_json(answers),
@@ -187,11 +194,11 @@ def _removed(answers: Sequence[Answer], view: ClusterView | None) -> list[tuple[
     ]
 
 
-def _node(answer: NodeSnapshot | Unreachable, view: ClusterView | None = None) -> tuple[str, ...]:
+def _node(answer: NodeSnapshot | UnreachableNode, view: ClusterView | None = None) -> tuple[str, ...]:
     from paramserver.admin import status
 
     known = next((one for one in view.nodes if one.address == answer.address), None) if view is not None else None
-    if isinstance(answer, status.Unreachable):
+    if isinstance(answer, status.UnreachableNode):
         number = answer.node or (known.node if known is not None else 0)
         cause = f"UNREACHABLE ({escape(answer.cause)})"
         if known is not None and known.state != "active":

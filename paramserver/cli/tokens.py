@@ -21,7 +21,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape, listing
 
 if TYPE_CHECKING:
-    from paramserver.admin.requests import Admin, Tokens
+    from paramserver.admin.requests import Admin, TokenList
 
 T = TypeVar("T")
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -85,7 +85,7 @@ def _revoke(values: flags.Values) -> int:
     return codes.OK
 
 
-def _tell_behind(known: Tokens) -> None:
+def _tell_behind(known: TokenList) -> None:
     if known.behind:
         nodes = ", ".join(map(str, known.behind))
         print(f"! nodes {nodes} have not confirmed the change; they apply it when they reconnect", file=sys.stderr)

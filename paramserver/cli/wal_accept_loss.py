@@ -17,7 +17,7 @@ from paramserver.cli.folder import DataFolder
 from paramserver.cli.text import SENTENCE_MAX, escape
 
 if TYPE_CHECKING:
-    from paramserver.consensus.storage.accept_loss import Held
+    from paramserver.consensus.storage.accept_loss import SurvivingLog
     from paramserver.consensus.storage.interface import Identity
 
 DESCRIPTION = """\
@@ -78,7 +78,7 @@ def _identity(folder: DataFolder) -> Identity:
         raise folder.unreadable(error) from None
 
 
-def _held(folder: DataFolder, owner: Identity, values: flags.Values) -> Held:
+def _held(folder: DataFolder, owner: Identity, values: flags.Values) -> SurvivingLog:
     from paramserver.consensus.storage.accept_loss import accept_loss, held
     from paramserver.consensus.storage.errors import LossRefused, NoSuchGroup, StorageError, StorageFailed, StorageFull
     from paramserver.consensus.storage.filesystem import OsFileSystem
@@ -105,12 +105,12 @@ def _held(folder: DataFolder, owner: Identity, values: flags.Values) -> Held:
         raise CommandError(escape(error, SENTENCE_MAX), hint, code=codes.STORAGE) from None
 
 
-def command(path: str, found: Held) -> str:
+def command(path: str, found: SurvivingLog) -> str:
     where = f"--data-dir {shlex.quote(path)} --group {found.group}"
     return f"paramserver wal accept-loss {where} --keep-up-to {found.last_index}"
 
 
-def told(found: Held, path: str) -> list[str]:
+def told(found: SurvivingLog, path: str) -> list[str]:
     replica = f" (replica {found.replica})" if found.replica else ""
     return [
         f"group {found.group}{replica} in {escape(path, 400)}: FORGETFUL, excluded from votes and commits",
@@ -130,7 +130,7 @@ def told(found: Held, path: str) -> list[str]:
     ]
 
 
-def accepted(found: Held) -> list[str]:
+def accepted(found: SurvivingLog) -> list[str]:
     return [
         f"group {found.group} keeps what this replica holds, up to index {found.last_index} of term {found.last_term}",
         "next: start this server and run 'paramserver status'. If the group still has no leader, accept the loss on",

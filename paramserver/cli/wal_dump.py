@@ -18,7 +18,7 @@ from paramserver.cli.folder import IN_USE, LOOKS_MAX, DataFolder
 from paramserver.cli.text import escape
 
 if TYPE_CHECKING:
-    from paramserver.consensus.storage.inspection import Place, RecordInfo
+    from paramserver.consensus.storage.inspection import ProblemLocation, RecordInfo
 
 GROUP_MAX = 2**32 - 1
 HEAD = "head"
@@ -35,7 +35,7 @@ FLAGS = (
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "wal dump")
     from paramserver.consensus.storage.errors import StorageError
-    from paramserver.consensus.storage.inspection import Place, dump_log
+    from paramserver.consensus.storage.inspection import ProblemLocation, dump_log
 
     folder = DataFolder(values["DATA_DIR"])
     group, bad, shown = values["group"], 0, 0
@@ -46,7 +46,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     for left in reversed(range(LOOKS_MAX)):
         try:
             for each in dump_log(folder.filesystem, folder.wal):
-                if isinstance(each, Place):
+                if isinstance(each, ProblemLocation):
                     bad += 1
                 else:
                     if each.kind != HEAD:
@@ -70,14 +70,14 @@ def run(values: flags.Values, problems: list[str]) -> int:
     return codes.CHECK_FAILED if bad else codes.OK
 
 
-def _as_json(each: RecordInfo | Place) -> dict[str, object]:
+def _as_json(each: RecordInfo | ProblemLocation) -> dict[str, object]:
     return asdict(each)
 
 
-def _line(each: RecordInfo | Place) -> str:
-    from paramserver.consensus.storage.inspection import Place
+def _line(each: RecordInfo | ProblemLocation) -> str:
+    from paramserver.consensus.storage.inspection import ProblemLocation
 
-    if isinstance(each, Place):
+    if isinstance(each, ProblemLocation):
         return f"! {escape(each.path)} offset {each.offset}: {escape(each.problem, 400)}"
     return " ".join(_words(each))
 

@@ -138,10 +138,12 @@ def _follow(values: flags.Values) -> int:
 
 
 def _mirror(values: flags.Values) -> int:
-    from paramserver.worker.publish.files import Mirror
+    from paramserver.worker.publish.files import ExportDirectory
 
     with told():
-        mirror = Mirror(Path(values["DIR"]), values["keep"], Path(values["beside"]) if values["beside"] else None)
+        mirror = ExportDirectory(
+            Path(values["DIR"]), values["keep"], Path(values["beside"]) if values["beside"] else None
+        )
     with connected(values) as client:
         for weights in _versions(client, values):
             if weights.tables:

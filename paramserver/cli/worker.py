@@ -104,8 +104,8 @@ RATE_STEPS = 50
 
 # Records what a worker does in a file. `paramserver.lab.records` describes the lines, and reads them.
 #
-# Invariants: each line is one write, so it may be cut off, but is never mixed with another; a worker that was killed and
-# starts again appends to the file, on a new line.
+# Invariants: each line is one write, so it may be cut off, but is never mixed with another; a worker that was killed
+# and starts again appends to the file, on a new line.
 
 
 class Recorder:
@@ -161,7 +161,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         who = f"rank {config.rank} of {config.ranks}" if config.rank is not None else f"any free rank of {config.ranks}"
         shown.event(f"{who}: looking for servers at {config.servers}")
         try:
-            result = train(config, Teller(shown, config, record))
+            result = train(config, EventReporter(shown, config, record))
         except ParameterServerError as error:
             raise command_error(error) from error
         finally:
@@ -300,7 +300,7 @@ def command_error(error: ParameterServerError) -> CommandError:
     return CommandError(error.cause, error.hint, code=codes.CHECK_FAILED)
 
 
-class Teller:
+class EventReporter:
     """Records each event of the training loop, and then shows it. In this order, because showing may be slow, and a
     step must be recorded even if the process is killed."""
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
-from paramserver.model.plan import Plan
+from paramserver.model.plan import StepPlan
 from paramserver.model.spec import STEP_MAX
 from paramserver.numerics.codecs import Encoded, Values, floats
 from paramserver.numerics.norms import NO_NORM, clip_divisor, is_norm
@@ -32,7 +32,9 @@ def are_valid(scalars: tuple[float, ...]) -> bool:
     return is_norm(scalars[0]) and all(0 <= count < STEP_MAX and count == int(count) for count in scalars[1:])
 
 
-def update_block(layout: Layout, block: int, update: Update, plan: Plan, absent: int, norm: float) -> tuple[float, ...]:
+def update_block(
+    layout: Layout, block: int, update: Update, plan: StepPlan, absent: int, norm: float
+) -> tuple[float, ...]:
     """Write `update.out` and `update.slots_out`, and return the block's new scalars.
 
     Args:

@@ -38,7 +38,7 @@ class Layout:
 
     def __init__(self, spec: ModelSpec) -> None:
         self.spec = spec
-        self._plan: _Plan | None = None
+        self._plan: _TensorIndex | None = None
         self._offsets: list[int] = []
         self.elements = 0
         for tensor in spec.tensors:
@@ -127,10 +127,10 @@ class Layout:
             raise ValueError(f"flat: expected ({self.elements},), received {flat.shape}")
         return self._planned().views(flat)
 
-    def _planned(self) -> _Plan:
+    def _planned(self) -> _TensorIndex:
         """Made when it is first needed: servers lay nothing out."""
         if self._plan is None:
-            self._plan = _Plan(self)
+            self._plan = _TensorIndex(self)
         return self._plan
 
     def _check(self, tensors: Mapping[str, Any]) -> None:
@@ -163,7 +163,7 @@ class Layout:
             ) from None
 
 
-class _Plan:
+class _TensorIndex:
     """What laying out needs of each tensor, in the order of the spec."""
 
     __slots__ = ("_names", "_shapes", "_slices")

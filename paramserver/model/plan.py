@@ -24,7 +24,7 @@ FOLLOWS = -1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class StepPlan:
     """The default plan uses the hyperparameters of the model's spec, and encodes as no bytes."""
 
     groups: tuple[OptimizerSpec, ...] = ()
@@ -50,7 +50,7 @@ class Plan:
         return problems
 
 
-def encode_plan(plan: Plan) -> bytes:
+def encode_plan(plan: StepPlan) -> bytes:
     # Adding 0.0 turns -0.0 into 0.0, which would otherwise have other bytes.
     numbers = [value + 0.0 for group in plan.groups for value in group.numbers().values()]
     message = pb.StepPlan(hyperparameters=numbers, max_grad_norm=plan.max_grad_norm or 0.0, tracked=plan.tracked)
@@ -58,7 +58,7 @@ def encode_plan(plan: Plan) -> bytes:
     return message.SerializeToString()
 
 
-def decode_plan(data: bytes, spec: ModelSpec) -> Plan:
+def decode_plan(data: bytes, spec: ModelSpec) -> StepPlan:
     """The plan, with the spec's hyperparameters if it names none. Raises `Refusal` if it does not fit the model."""
     plan = _decoded(data, spec.optimizer.__class__, len(spec.param_groups))
     if len(plan.table_rates) not in (0, len(spec.tables)):
@@ -67,7 +67,7 @@ def decode_plan(data: bytes, spec: ModelSpec) -> Plan:
 
 
 @lru_cache(maxsize=256)
-def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> Plan:
+def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> StepPlan:
     """Cached, because every block of a step carries the same plan."""
     try:
         message = pb.StepPlan.FromString(data)
@@ -80,12 +80,14 @@ def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> Plan:
     if message.max_grad_norm and not groups:
         raise invalid("max_grad_norm", "a model with parameter groups", "a model without")
     rows = (dict(zip(template, numbers[at : at + size], strict=True)) for at in range(0, len(numbers), size))
-    plan = Plan(tuple(map(kind.of, rows)), message.max_grad_norm or None, message.tracked, tuple(message.table_rates))
+    plan = StepPlan(
+        tuple(map(kind.of, rows)), message.max_grad_norm or None, message.tracked, tuple(message.table_rates)
+    )
     refuse_problems(plan.validate())
     return plan
 
 
-def table_rates(spec: ModelSpec, plan: Plan, changed: float | None) -> list[float]:
+def table_rates(spec: ModelSpec, plan: StepPlan, changed: float | None) -> list[float]:
     """The learning rate of each table in a step: the plan's, or else the table's own, scaled as the model's rate is
     relative to the spec. `changed`: the rate that `set_learning_rate` gave the step."""
     first = (spec.param_groups or (spec.optimizer,))[0].learning_rate
@@ -114,7 +116,7 @@ def disagreement(spec: ModelSpec, step: int, plans: Mapping[int, bytes]) -> Refu
     )
 
 
-def _fields(plan: Plan) -> dict[str, object]:
+def _fields(plan: StepPlan) -> dict[str, object]:
     fields: dict[str, object] = {"the tracked objects": plan.tracked or "none", "max_grad_norm": plan.max_grad_norm}
     fields["table_rates"] = [None if rate == FOLLOWS else decimal(rate) for rate in plan.table_rates] or "none"
     for index, group in enumerate(plan.groups):

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 import grpc
 import grpc.aio
 
-from paramserver.net.tls import Certificates, Loaded
+from paramserver.net.tls import CertificateFiles, Certificates
 
 Options: TypeAlias = Iterable[tuple[str, int | str]]
 
@@ -52,7 +52,7 @@ def open_async_channel(
     return _SecureChannel(address, options, certificates)
 
 
-def _credentials(certificates: Certificates, loaded: Loaded) -> grpc.ChannelCredentials:
+def _credentials(certificates: Certificates, loaded: CertificateFiles) -> grpc.ChannelCredentials:
     access_token = certificates.files.access_token
     secured = grpc.ssl_channel_credentials(loaded.ca, loaded.key, loaded.cert)
     if not access_token:
@@ -68,7 +68,7 @@ class _SecureChannel(grpc.aio.Channel):
         self._address = address
         self._options = options
         self._certificates = certificates
-        self._loaded: Loaded | None = None
+        self._loaded: CertificateFiles | None = None
         self._channel = self._newest()
 
     def _newest(self) -> grpc.aio.Channel:

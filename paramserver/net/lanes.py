@@ -52,7 +52,7 @@ class LaneBroken(ConnectionError):
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class LaneOffer:
     """`port`: of the host at which the client reached the server."""
 
     port: int
@@ -63,12 +63,12 @@ class Offer:
 # --- agreeing, within the gRPC stream -------------------------------------------------------------------------------
 
 
-def encode_offer(offer: Offer) -> bytes:
+def encode_offer(offer: LaneOffer) -> bytes:
     header = pb.BlockHeader(lane=pb.LaneOffer(version=offer.version, port=offer.port, key=offer.key))
     return join_frame(header.SerializeToString(), b"")
 
 
-def decode_offer(data: bytes) -> Offer | None:
+def decode_offer(data: bytes) -> LaneOffer | None:
     """None: the server's first reply is no offer."""
     parts = split_frame(data)
     if parts is None or len(parts[1]):
@@ -76,7 +76,7 @@ def decode_offer(data: bytes) -> Offer | None:
     header = parse_header(pb.BlockHeader, bytes(parts[0]))
     if not header.HasField("lane"):
         return None
-    return Offer(header.lane.port, header.lane.key, header.lane.version)
+    return LaneOffer(header.lane.port, header.lane.key, header.lane.version)
 
 
 def encode_answer(taken: bool) -> bytes:
@@ -96,7 +96,7 @@ def decode_answer(data: bytes) -> bool:
 # --- opening --------------------------------------------------------------------------------------------------------
 
 
-def connect(host: str, offer: Offer, *, timeout_s: float, certificates: Certificates | None = None) -> Lane:
+def connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: Certificates | None = None) -> Lane:
     """The client's end; under TLS with `certificates`. `timeout_s`: until somebody takes the connection. Raises
     `OSError` where the way is shut, or somebody else answers."""
     host = host.removesuffix(".")  # names in /etc/hosts and in certificates have none

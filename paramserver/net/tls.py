@@ -92,7 +92,7 @@ def access_token(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class CertificateFiles:
     """The files as they were at one moment."""
 
     ca: bytes
@@ -119,7 +119,7 @@ class Certificates:
         self._stamp = self._refused = self._stamps()
         self._loaded = self._load()
 
-    def current(self) -> Loaded:
+    def current(self) -> CertificateFiles:
         """The same object until other files lie there."""
         with self._lock:
             if time.monotonic() - self._looked_s >= LOOK_S:
@@ -162,7 +162,7 @@ class Certificates:
                 found.append((entry.st_ino, entry.st_size, entry.st_mtime_ns))
         return found
 
-    def _load(self) -> Loaded:
+    def _load(self) -> CertificateFiles:
         from paramserver.net import tls_chain
 
         ca, cert, key = map(_pem, self._paths)
@@ -171,7 +171,7 @@ class Certificates:
         client, probe, anybody = (self._context(ssl.PROTOCOL_TLS_CLIENT) for _ in range(3))
         probe.maximum_version = ssl.TLSVersion.TLSv1_2
         anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
-        loaded = Loaded(ca, cert, key, client, self._context(ssl.PROTOCOL_TLS_SERVER), probe)
+        loaded = CertificateFiles(ca, cert, key, client, self._context(ssl.PROTOCOL_TLS_SERVER), probe)
         if self._node:
             self._check_node(loaded)
         try:
@@ -196,7 +196,7 @@ class Certificates:
         hint = "; append any intermediate certificates to it, or use its issuer as the CA" * (code in NO_ISSUER)
         return f"{reason_of(error)} ({self._paths[0]}){hint}"
 
-    def _check_node(self, loaded: Loaded) -> None:
+    def _check_node(self, loaded: CertificateFiles) -> None:
         if not is_node(loaded.cert):
             raise BadCertificates(
                 f"{self._paths[1]} lacks the extended key usage serverAuth, so it is a client certificate; a server "

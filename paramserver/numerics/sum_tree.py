@@ -24,7 +24,7 @@ from paramserver.numerics.types import FLOAT, RANKS_MAX, Flat
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class TreeNode:
     """One node of the tree; a leaf has `left` and `right` of -1. Indices are into `tree(ranks)`."""
 
     left: int
@@ -33,7 +33,7 @@ class Node:
 
 
 @lru_cache(maxsize=64)
-def tree(ranks: int) -> tuple[Node, ...]:
+def tree(ranks: int) -> tuple[TreeNode, ...]:
     """The tree over that many ranks: nodes 0..ranks-1 are the leaves by rank, the last node is the root."""
     if not 1 <= ranks <= RANKS_MAX:
         raise ValueError(f"ranks: expected 1 to {RANKS_MAX}, received {ranks}")
@@ -52,7 +52,7 @@ def tree(ranks: int) -> tuple[Node, ...]:
         return len(children) - 1
 
     build(0, ranks)
-    return tuple(Node(left, right, parent) for (left, right), parent in zip(children, parents, strict=True))
+    return tuple(TreeNode(left, right, parent) for (left, right), parent in zip(children, parents, strict=True))
 
 
 @dataclass(slots=True)

@@ -19,14 +19,14 @@ from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.moved import Told
-from paramserver.server.catalogue.state import AccessToken, Node
-from paramserver.server.hosting import Folder, Hosting, Peers
+from paramserver.server.catalogue.state import AccessToken, NodeRecord
+from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
-from paramserver.server.rpc.admin import AdminService, Identity
-from paramserver.server.rpc.admission import Busy, Places
+from paramserver.server.rpc.admin import AdminService, ServerInfo
+from paramserver.server.rpc.admission import OverloadPolicy, Quota
 from paramserver.server.rpc.backup import BackupService
-from paramserver.server.rpc.calls import Calls
+from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.catalogue import CatalogueService
 from paramserver.server.rpc.data import DataService
 from paramserver.server.rpc.execute import Executor, InternalService
@@ -37,16 +37,16 @@ from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.node_client import WAITING, GrpcNodeClient
 from paramserver.server.rpc.orders import Orders
-from paramserver.server.rpc.pull import Puller
+from paramserver.server.rpc.pull import PullService
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.rpc.unary_client import UnaryClient
-from paramserver.server.rpc.watch import Announced, Board, WatchService
+from paramserver.server.rpc.watch import LeadershipBoard, LeadershipListener, WatchService
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.spectator import Spectator
+from paramserver.server.shard.spectator import StepObserver
 from paramserver.server.shard.state import Shard
 from paramserver.server.shard.window import SumWindow
 from paramserver.v1 import paramserver_pb2 as pb
@@ -60,16 +60,16 @@ class Assembly:
     def __init__(
         self,
         *,
-        identity: Identity,
+        identity: ServerInfo,
         addresses: Mapping[NodeId, str],
         layout: Mapping[GroupId, Configuration],
         catalogue: CatalogueMachine,
         runtime: NodeRuntime,
         threads: WorkerThreads,
         peers: Peers,
-        folder: Folder,
+        folder: HostedDirectory,
         unary: UnaryClient,
-        members: Callable[[], dict[NodeId, Node]],
+        members: Callable[[], dict[NodeId, NodeRecord]],
         now_ms: Callable[[], int],
         lease_ms: int,
         leader_options: LeaderOptions,
@@ -88,7 +88,7 @@ class Assembly:
         gauges: Callable[[], Mapping[str, float]] = dict,
         disk_full: Callable[[], bool] = lambda: False,
         limits: Limits | None = None,
-        spectator: Spectator | None = None,
+        spectator: StepObserver | None = None,
         picture: Callable[[pb.NodeStatus], None] = lambda _: None,
         lane_listener: LaneListener | None = None,
         post: PostLetter | None = None,
@@ -113,7 +113,7 @@ class Assembly:
         self.catalogue = catalogue
         self._counters = counters
         self.load = Load()
-        self.board = Board()
+        self.board = LeadershipBoard()
         self.shards: dict[GroupId, ShardLeader] = {}
         self.sum_window = SumWindow(leader_options.window_bytes)
         self.groups = Groups(node=identity.node, addresses=addresses, layout=layout)
@@ -155,12 +155,12 @@ class Assembly:
             lacking=lacking,
         )
         limits = limits or Limits()
-        self.busy = Busy(limits)
-        self._watchers = Places(limits.watchers_max, "clients watch this node", limits, self.busy)
+        self.busy = OverloadPolicy(limits)
+        self._watchers = Quota(limits.watchers_max, "clients watch this node", limits, self.busy)
         self.data = DataService(
             leaders=self.shards,
             groups=self.groups,
-            puller=Puller(self.groups, self.shards, freshness, limits, self.busy),
+            puller=PullService(self.groups, self.shards, freshness, limits, self.busy),
             cluster=cluster,
             limits=limits,
             busy=self.busy,
@@ -197,7 +197,7 @@ class Assembly:
         machines = [hosted.machine for _, hosted in sorted(self.groups.hosted.items())]
         return [shard for one in machines if isinstance(one, ShardMachine) for shard in one.shards.values()]
 
-    def handlers(self, clients: Calls, nodes: Calls) -> tuple[grpc.GenericRpcHandler, ...]:
+    def handlers(self, clients: MethodHandlers, nodes: MethodHandlers) -> tuple[grpc.GenericRpcHandler, ...]:
         """All services. `clients` bounds the calls of clients; `nodes`, for other servers and operators, does not."""
         me = self._identity
         return (
@@ -223,7 +223,7 @@ class Assembly:
         """An empty state machine, and the listener of its group."""
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
-            return self.catalogue, Announced(group, self.catalogue_leader, self.board)
+            return self.catalogue, LeadershipListener(group, self.catalogue_leader, self.board)
         machine = ShardMachine(group, self._spill)
         leader = self.shards[group] = ShardLeader(
             machine=machine,
@@ -240,7 +240,7 @@ class Assembly:
         )
         counts = leader.counters  # The leader itself must not be referenced: it would keep a deleted replica in memory.
         self._counters.include("", lambda: counts)
-        return machine, Announced(group, leader, self.board)
+        return machine, LeadershipListener(group, leader, self.board)
 
     def _replica_gone(self, group: GroupId) -> None:
         self.shards.pop(group, None)

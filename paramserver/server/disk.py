@@ -14,7 +14,7 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.storage.clean_shutdown import open_log
 from paramserver.consensus.storage.direct import DirectFileSystem
 from paramserver.consensus.storage.filesystem import DirectoryLock, OsFileSystem
-from paramserver.consensus.storage.identity import Listed, NodeIdentity, load_or_create
+from paramserver.consensus.storage.identity import ClusterListing, NodeIdentity, load_or_create
 from paramserver.consensus.storage.interface import FileSystem, Recovery
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.wal import Wal
@@ -27,7 +27,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 log = logging.getLogger("paramserver")
 
 
-class CannotUse(Exception):
+class UnusableDirectory(Exception):
     """One line of cause: the folder is not ours to use."""
 
 
@@ -42,7 +42,7 @@ class Disk:
     recovery: Recovery
     snapshots: SnapshotFiles
     directory: pb.Directory | None
-    listed: Listed
+    listed: ClusterListing
     """Of this start."""
     moved: dict[NodeId, tuple[bytes, str]]
     """Nodes that were listed elsewhere before: (data folder, where it is now)."""
@@ -60,17 +60,17 @@ class Disk:
 
     @classmethod
     def open(cls, config: NodeConfig, filesystem: FileSystem | None = None) -> Disk:
-        """Raises `StorageError`, `CannotUse`."""
+        """Raises `StorageError`, `UnusableDirectory`."""
         folder, filesystem = config.data_dir, filesystem or filesystem_for(config)
         try:
             lock = DirectoryLock(folder)
         except OSError as error:
-            raise CannotUse(f"cannot use data directory {folder!r}: {error.strerror}") from None
+            raise UnusableDirectory(f"cannot use data directory {folder!r}: {error.strerror}") from None
         try:
             cluster = cluster_id(config.members, config.token, config.groups)
             directory = load_directory(filesystem, folder)
             recorded = {} if directory is None else {node.node: node.address for node in directory.nodes}
-            listed = Listed(
+            listed = ClusterListing(
                 terms(config.members, config.token, config.groups), {**config.members, config.node: config.address}
             )
             formerly = cluster_id(
@@ -110,7 +110,9 @@ def filesystem_for(config: NodeConfig) -> FileSystem:
     return OsFileSystem() if config.durability == REPLICATED else DirectFileSystem()
 
 
-def _moved(identity: NodeIdentity, listed: Listed, recorded: Mapping[NodeId, str]) -> dict[NodeId, tuple[bytes, str]]:
+def _moved(
+    identity: NodeIdentity, listed: ClusterListing, recorded: Mapping[NodeId, str]
+) -> dict[NodeId, tuple[bytes, str]]:
     """`recorded`: for folders that do not know yet where nodes were listed."""
     before = identity.listed.addresses or recorded
     folders = {**identity.peers, identity.node: identity.uuid}

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Set
 
 from paramserver.consensus.core.interface import GroupId, NodeId, Role
 from paramserver.consensus.runtime import GroupHandle
-from paramserver.server.catalogue.state import Node, NodeState
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 log = logging.getLogger("paramserver")
 
@@ -21,7 +21,10 @@ HAND_OVER_S = 1.0
 
 
 async def hand_over(
-    groups: Mapping[GroupId, GroupHandle], connected: Set[NodeId], nodes: Mapping[NodeId, Node], patience: float = 1.0
+    groups: Mapping[GroupId, GroupHandle],
+    connected: Set[NodeId],
+    nodes: Mapping[NodeId, NodeRecord],
+    patience: float = 1.0,
 ) -> None:
     """`groups`: all that are here. `connected`: who can take over. `nodes`: as far as group 0 told of them.
     `patience`: as `NodeConfig.patience`."""

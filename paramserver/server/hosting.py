@@ -19,8 +19,8 @@ from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import CreateOutcome, DeleteOutcome, GroupListener, Refused, StateMachine
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.placement.records import Members
-from paramserver.server.catalogue.state import AccessToken, Node, NodeState
+from paramserver.server.catalogue.placement.records import GroupMembers
+from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeState
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups, Hosted
 from paramserver.v1 import paramserver_pb2 as pb
@@ -42,7 +42,7 @@ class Peers(Protocol):
     async def dismiss(self, node: NodeId) -> None: ...
 
 
-class Folder(Protocol):
+class HostedDirectory(Protocol):
     """`paramserver.consensus.storage.identity.NodeIdentity`, as far as it is used here."""
 
     @property
@@ -67,7 +67,7 @@ class Hosting:
         groups: Groups,
         runtime: NodeRuntime,
         peers: Peers,
-        folder: Folder,
+        folder: HostedDirectory,
         new_replica: NewReplica,
         save: Callable[[pb.Directory], None],
         replica_gone: Callable[[GroupId], None],
@@ -153,8 +153,8 @@ class Hosting:
     async def directory(
         self,
         version: int,
-        nodes: tuple[Node, ...],
-        members: dict[GroupId, Members],
+        nodes: tuple[NodeRecord, ...],
+        members: dict[GroupId, GroupMembers],
         tokens: tuple[AccessToken, ...] = (),
         *,
         repeats: bool = False,
@@ -189,7 +189,9 @@ class Hosting:
                 self.admitted.set()
             self._changed(version)
 
-    async def _told(self, version: int, nodes: Iterable[Node], members: dict[GroupId, Members]) -> tuple[Node, ...]:
+    async def _told(
+        self, version: int, nodes: Iterable[NodeRecord], members: dict[GroupId, GroupMembers]
+    ) -> tuple[NodeRecord, ...]:
         """Update the groups. Returns the nodes with their present addresses."""
         moved = bool(self._groups.moved)
         self._groups.told(version, nodes, members)
@@ -281,11 +283,11 @@ class Hosting:
 
     # --- nodes
 
-    def _avoid(self, nodes: Iterable[Node]) -> None:
+    def _avoid(self, nodes: Iterable[NodeRecord]) -> None:
         """Draining nodes, and nodes barred from leading, get no leadership and hand over what they have."""
         self._runtime.avoid(node.node for node in nodes if node.state is not NodeState.ACTIVE)
 
-    async def _reach(self, nodes: Iterable[Node]) -> None:
+    async def _reach(self, nodes: Iterable[NodeRecord]) -> None:
         for node in nodes:
             if node.node == self._groups.node:
                 continue
@@ -309,13 +311,13 @@ class Hosting:
             if node not in self._groups.nodes:  # group 0 has not told us of it meanwhile
                 await self._peers.admit(node, address, uuid)
 
-    def _note_removal(self, me: Node) -> None:
+    def _note_removal(self, me: NodeRecord) -> None:
         removed = me.state is NodeState.REMOVED
         if removed and not self.removed:
             log.error("this node was removed from the cluster and no longer participates: stop it")
         self.removed = removed
 
 
-def _parts(directory: pb.Directory) -> tuple[tuple[Node, ...], dict[GroupId, Members]]:
+def _parts(directory: pb.Directory) -> tuple[tuple[NodeRecord, ...], dict[GroupId, GroupMembers]]:
     nodes = tuple(protos.to_node(node) for node in directory.nodes)
     return nodes, dict(protos.to_members(group) for group in directory.groups)

@@ -40,7 +40,7 @@ from paramserver.server.alarms import Alarms
 from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.bootstrap import data_groups, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.state import Node as Member
+from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
@@ -65,9 +65,9 @@ from paramserver.server.observe.lag import LoopLag
 from paramserver.server.observe.process import resident_bytes, version
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
-from paramserver.server.rpc.admin import Identity
+from paramserver.server.rpc.admin import ServerInfo
 from paramserver.server.rpc.admission import Admission
-from paramserver.server.rpc.calls import Calls
+from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.connections import Connection
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.server.rpc.limits import Limits
@@ -183,7 +183,7 @@ class Node:
         self._unary = UnaryClient(config.dial, named=disk.named, patience=config.patience, open_channel=open_channel)
         introductions = self._transport.introductions
         self._parts = Assembly(
-            identity=Identity(
+            identity=ServerInfo(
                 node=config.node,
                 address=config.address,
                 cluster=self._cluster,
@@ -421,11 +421,11 @@ class Node:
         addresses = [address for node, address in self._groups.addresses.items() if node != self._config.node]
         return [self._config.dial.get(address, address) for address in addresses]
 
-    def _members(self) -> dict[NodeId, Member]:
+    def _members(self) -> dict[NodeId, NodeRecord]:
         """The nodes whose data folders are known here."""
         uuids = {**self._disk.identity.peers, self._config.node: self._disk.identity.uuid}
         addresses = self._groups.addresses
-        return {node: Member(node, addresses[node], uuid) for node, uuid in uuids.items() if node in addresses}
+        return {node: NodeRecord(node, addresses[node], uuid) for node, uuid in uuids.items() if node in addresses}
 
     # --- services
 
@@ -436,7 +436,7 @@ class Node:
         except OSError as error:
             raise cannot_bind(config.lane_bind, error.strerror or str(error)) from None
         check = checker(self._disk.cluster, config.address)
-        clients = Calls(self._counters, self._admission, part_ms=limits.reader_timeout_ms, check=check)
+        clients = MethodHandlers(self._counters, self._admission, part_ms=limits.reader_timeout_ms, check=check)
         others = Admission(Limits(connections_max=UNBOUNDED, calls_max=UNBOUNDED))
         port = int(config.bind.rpartition(":")[2])
 
@@ -455,7 +455,9 @@ class Node:
             self._transport.register(self._server)
         except OSError as error:
             raise cannot_bind(config.peer_bind, error.strerror or str(error)) from None
-        self._server.add_generic_rpc_handlers(self._parts.handlers(clients, Calls(self._counters, others, check=check)))
+        self._server.add_generic_rpc_handlers(
+            self._parts.handlers(clients, MethodHandlers(self._counters, others, check=check))
+        )
 
     def _for_watchers(self) -> Watchers:
         parts, config = self._parts, self._config

@@ -28,7 +28,7 @@ from paramserver.net import tls
 from paramserver.numerics import kernels
 from paramserver.server import file_limit, listening
 from paramserver.server.config import NodeConfig
-from paramserver.server.disk import CannotUse, Disk, filesystem_for
+from paramserver.server.disk import Disk, UnusableDirectory, filesystem_for
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.growth import Growth
 from paramserver.server.node import Node
@@ -85,7 +85,7 @@ def run(config: NodeConfig) -> int:
     try:
         with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(BatchingSelector())) as runner:
             return runner.run(_serve(growth.chosen()))
-    except (CannotStart, CannotUse) as error:
+    except (CannotStart, UnusableDirectory) as error:
         growth.restart_if_cluster_exists(str(error))
         _say([str(error)])
         return EXIT_CONFIGURATION

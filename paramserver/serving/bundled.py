@@ -14,7 +14,7 @@ from paramserver.serving.predictors import Predict, arrays
 from paramserver.worker.bundled.data import sources
 from paramserver.worker.bundled.training.evaluate import IMAGES_AT_ONCE
 from paramserver.worker.bundled.training.layers import Array
-from paramserver.worker.bundled.training.network import Network, build
+from paramserver.worker.bundled.training.network import NeuralNetwork, build
 from paramserver.worker.publish.subscriber import Weights
 
 
@@ -46,7 +46,7 @@ class Bundled:
 
         return predict
 
-    def _network(self, held: Mapping[str, Array]) -> Network:
+    def _network(self, held: Mapping[str, Array]) -> NeuralNetwork:
         shapes = {name: array.shape for name, array in held.items()}
         units = [shapes[name][0] for layer in range(len(shapes)) if (name := f"layer{layer}.bias") in shapes]
         network = build("mlp" if units else "cnn", self._image, self._classes, tuple(units[:-1]))

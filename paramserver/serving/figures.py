@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from paramserver.serving.replica import Replica
+from paramserver.serving.replica import LoadedVersion
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
@@ -56,7 +56,7 @@ class Figures:
         self._requests.labels(self._name, str(status)).inc()
         self._duration.observe(seconds)
 
-    def text(self, replica: Replica | None, lag: float, staleness_s: float) -> bytes:
+    def text(self, replica: LoadedVersion | None, lag: float, staleness_s: float) -> bytes:
         from prometheus_client import generate_latest
 
         self._version.labels(self._name).set(math.nan if replica is None else replica.version)

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from paramserver.serving.replica import Replicas
+from paramserver.serving.replica import LoadedVersions
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.publish.subscriber import Subscriber
@@ -25,11 +25,11 @@ CHECK_S = 2.0
 """The interval between checks of the connection, and between attempts after an error."""
 
 
-class Follower:
+class VersionFollower:
     def __init__(
         self,
         name: str,
-        replicas: Replicas,
+        replicas: LoadedVersions,
         client: Client,
         connect: Callable[[], Client],
         tls_problem: Callable[[], str],

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Replica:
+class LoadedVersion:
     """A predictor for one version."""
 
     version: int
@@ -34,23 +34,23 @@ class Replica:
     """They are shared by all versions until the model is replaced, and then stop working."""
 
 
-class CannotUse(Exception):
+class PredictorUnavailable(Exception):
     """The predictor could not be created from the first version."""
 
 
 class PredictorFailed(Exception):
     """The predictor of `replica` raised `error`."""
 
-    def __init__(self, replica: Replica, error: BaseException) -> None:
+    def __init__(self, replica: LoadedVersion, error: BaseException) -> None:
         super().__init__(error)
         self.replica = replica
         self.error = error
 
 
-class Replicas:
+class LoadedVersions:
     """One thread calls `take`, and any number of threads call `predict`."""
 
-    def __init__(self, name: str, make: Maker, first: Callable[[Replica | CannotUse], None]) -> None:
+    def __init__(self, name: str, make: Maker, first: Callable[[LoadedVersion | PredictorUnavailable], None]) -> None:
         """`first` receives the first replica, or the reason why it could not be created."""
         self.problem = ""
         """Why the newest version is not being served; empty if it is."""
@@ -60,14 +60,14 @@ class Replicas:
         self._make = make
         self._first = first
         self._lock = threading.Lock()
-        self._working: Replica | None = None
-        self._candidate: Replica | None = None
+        self._working: LoadedVersion | None = None
+        self._candidate: LoadedVersion | None = None
         self._taken: tuple[int, int, str] | None = None
         self._loading = False
         self._caches: tuple[CachedTable, ...] = ()
 
     @property
-    def serving(self) -> Replica | None:
+    def serving(self) -> LoadedVersion | None:
         """The replica that is expected to answer the next request."""
         with self._lock:
             return self._working if self._candidate is None or self.problem else self._candidate
@@ -92,11 +92,11 @@ class Replicas:
             self._loading, self._candidate, self.pulled = True, None, weights.version
             self._caches = caches = tuple(one for one in weights.tables.values() if isinstance(one, CachedTable))
         try:
-            replica = Replica(weights.version, weights.epoch, self._make(weights), _tensors(weights), caches)
+            replica = LoadedVersion(weights.version, weights.epoch, self._make(weights), _tensors(weights), caches)
         except (Exception, SystemExit) as error:  # the thread has to survive both
             self._report(weights.version, error)
             if self._working is None:
-                self._first(CannotUse(self.problem))
+                self._first(PredictorUnavailable(self.problem))
             return
         finally:
             self._loading = False
@@ -109,7 +109,7 @@ class Replicas:
         if before is None:
             self._first(replica)
 
-    def predict(self, parse: Callable[[], Any]) -> tuple[Replica, Any]:
+    def predict(self, parse: Callable[[], Any]) -> tuple[LoadedVersion, Any]:
         """Return the replica that answered and its predictions. `parse` returns the inputs, and is called once per
         attempt because a predictor may modify them. Raises PredictorFailed, and whatever `parse` raises."""
         with self._lock:
@@ -136,7 +136,7 @@ class Replicas:
         log.error("%s%s", self.problem, kept, exc_info=error)
 
 
-def _attempt(replica: Replica, inputs: Any) -> Any:
+def _attempt(replica: LoadedVersion, inputs: Any) -> Any:
     try:
         return replica.predict(inputs)
     except (Exception, SystemExit) as error:  # SystemExit would make asyncio end the process

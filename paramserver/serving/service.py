@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 from paramserver.http import Answer, HttpServer, client_left, said
 from paramserver.serving.figures import CONTENT_TYPE, Figures
 from paramserver.serving.predictors import Maker, MissingTensor
-from paramserver.serving.replica import CannotUse, PredictorFailed, Replica, Replicas
+from paramserver.serving.replica import LoadedVersion, LoadedVersions, PredictorFailed, PredictorUnavailable
 from paramserver.serving.sources import Source
 from paramserver.text import escape
 from paramserver.worker.errors import Closed, DeadlineExceeded, InvalidArgument, Unavailable
@@ -56,7 +56,7 @@ class Service:
         self._name = name
         self._make = make
         self._staleness_s_max = staleness_s_max or math.inf
-        self._replicas: Replicas | None = None
+        self._replicas: LoadedVersions | None = None
         self._follower: Source | None = None
         self._threads = threads
         self._pending = 0
@@ -76,28 +76,28 @@ class Service:
         )
         self._server.bind(address)
 
-    async def run(self, follow: Callable[[Replicas], Source], ready: Callable[[Replica], None]) -> None:
+    async def run(self, follow: Callable[[LoadedVersions], Source], ready: Callable[[LoadedVersion], None]) -> None:
         """Serve until SIGTERM or SIGINT. `follow` creates the source of versions. `ready` is called once, with the
-        first replica. Raises CannotUse."""
+        first replica. Raises PredictorUnavailable."""
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-        first: asyncio.Future[Replica] = loop.create_future()
+        first: asyncio.Future[LoadedVersion] = loop.create_future()
 
-        def told(news: Replica | CannotUse) -> None:
+        def told(news: LoadedVersion | PredictorUnavailable) -> None:
             self._there.set()
             if first.done():
                 return
-            if isinstance(news, CannotUse):
+            if isinstance(news, PredictorUnavailable):
                 first.set_exception(news)
             else:
                 first.set_result(news)
 
-        def tell(news: Replica | CannotUse) -> None:
+        def tell(news: LoadedVersion | PredictorUnavailable) -> None:
             loop.call_soon_threadsafe(told, news)
 
-        self._replicas = Replicas(self._name, self._make, tell)
+        self._replicas = LoadedVersions(self._name, self._make, tell)
         self._follower = follow(self._replicas)
         await self._server.start()
         self._follower.start()
@@ -118,7 +118,7 @@ class Service:
             self._asking.shutdown(wait=False, cancel_futures=True)
 
     @property
-    def _replica(self) -> Replica | None:
+    def _replica(self) -> LoadedVersion | None:
         return self._replicas.serving if self._replicas is not None else None
 
     # --- paths
@@ -181,7 +181,7 @@ class Service:
         return Answer(text.encode(), content_type="application/json")
 
 
-def _failure(replica: Replica, error: BaseException) -> Answer:
+def _failure(replica: LoadedVersion, error: BaseException) -> Answer:
     if isinstance(error, Closed | DeadlineExceeded | Unavailable):
         return said(503, f"cannot read from the servers: {escape(error, SENTENCE_MAX)}", **{"Retry-After": "1"})
     if isinstance(error, OF_INPUTS) and not isinstance(error, MissingTensor):

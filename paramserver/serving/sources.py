@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from paramserver.serving.replica import Replicas
+from paramserver.serving.replica import LoadedVersions
 from paramserver.worker.publish.weights import Weights
 
 
 class Source(Protocol):
-    """Passes versions to `Replicas`. `Follower` documents the properties."""
+    """Passes versions to `LoadedVersions`. `Follower` documents the properties."""
 
     def start(self) -> None: ...
 
@@ -25,14 +25,14 @@ class Source(Protocol):
     def lag(self) -> float: ...
 
 
-class Fixed:
+class FileSource:
     """The weights of an export file, which are never stale."""
 
     staleness_s = 0.0
     problem = ""
     lag = 0.0
 
-    def __init__(self, weights: Weights, replicas: Replicas) -> None:
+    def __init__(self, weights: Weights, replicas: LoadedVersions) -> None:
         self._weights = weights
         self._replicas = replicas
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from paramserver.v1 import paramserver_pb2 as pb
 
 
-class Awaited(NamedTuple):
+class AwaitedStep(NamedTuple):
     name: str
     step: int
     places: frozenset[str]
@@ -17,7 +17,7 @@ class Awaited(NamedTuple):
     """By rank: the name of its latest client, which is empty if the rank has never connected."""
 
 
-def awaited(statuses: Sequence[pb.NodeStatus]) -> dict[int, Awaited]:
+def awaited(statuses: Sequence[pb.NodeStatus]) -> dict[int, AwaitedStep]:
     """By model id. A rank counts only if every leader that waits is waiting for it. The other ranks may be missing at
     some leaders too, because they cannot continue without that rank."""
     found = {}
@@ -27,5 +27,5 @@ def awaited(statuses: Sequence[pb.NodeStatus]) -> dict[int, Awaited]:
         waits = [one for one in waits if one.step == step]
         clients = {one.rank: one.client for one in model.ranks if all(one.rank in wait.ranks for wait in waits)}
         if waits and clients:
-            found[model.model] = Awaited(model.name, step, frozenset(one.place for one in waits), clients)
+            found[model.model] = AwaitedStep(model.name, step, frozenset(one.place for one in waits), clients)
     return found

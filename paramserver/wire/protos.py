@@ -27,7 +27,7 @@ KNOWN_SPECS_MAX = 32
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class RankView:
     """Which lease holds each rank from `first_step` on; lease epoch 0: never taken. Of a model whose ranks come and go
     the ranks with another one are those that contribute."""
 
@@ -202,9 +202,9 @@ def valid_spec_from_proto(message: Any) -> ModelSpec:
     return spec
 
 
-def view_to_proto(view: View) -> Any:
+def view_to_proto(view: RankView) -> Any:
     return pb.View(number=view.number, first_step=view.first_step, lease_epochs=view.lease_epochs, weights=view.weights)
 
 
-def view_from_proto(message: Any) -> View:
-    return View(message.number, message.first_step, tuple(message.lease_epochs), tuple(message.weights))
+def view_from_proto(message: Any) -> RankView:
+    return RankView(message.number, message.first_step, tuple(message.lease_epochs), tuple(message.weights))

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from paramserver.model.spec import BLOCK_BYTES_MIN, TABLES_MAX
 from paramserver.numerics.codecs import Codec, first_beyond
-from paramserver.numerics.tables.batches import Batch, rows_in
+from paramserver.numerics.tables.batches import RowGradients, rows_in
 from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes, unhashed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
@@ -31,7 +31,7 @@ LOOKUP_BYTES_MAX = 8 << 20
 """The keys of one request, and the rows of its response. The client splits a larger lookup."""
 
 Bytes: TypeAlias = bytes | memoryview
-Batches: TypeAlias = Sequence[Batch | None]
+Batches: TypeAlias = Sequence[RowGradients | None]
 """One per table of the model. None: the table has no gradient, and its optimizer does not count the step."""
 
 _ABSENT = -1
@@ -50,18 +50,18 @@ def pack(batches: Batches) -> list[Bytes]:
     return [np.array(sizes, "<i8").tobytes(), *buffers]
 
 
-def unpack(tables: Sequence[TableSpec], buckets: Sequence[range], data: memoryview) -> list[Batch | None]:
+def unpack(tables: Sequence[TableSpec], buckets: Sequence[range], data: memoryview) -> list[RowGradients | None]:
     """The batches, as views of `data`. Raises ValueError unless they are sorted and within each table's `buckets`."""
     spans = _spans(tables, data, len(data))
     return [
-        None if span is None else Batch.decode(table, data[span], owned)
+        None if span is None else RowGradients.decode(table, data[span], owned)
         for table, owned, span in zip(tables, buckets, spans, strict=True)
     ]
 
 
 def unpack_pieces(
     tables: Sequence[TableSpec], buckets: Sequence[range], pieces: Sequence[Bytes]
-) -> list[list[Batch] | None]:
+) -> list[list[RowGradients] | None]:
     """Like `unpack` of the joined pieces, with each table's batch in consecutive parts. Of the gradients, only the rows
     that span two pieces are copied."""
     views, ends = [memoryview(piece) for piece in pieces], list(accumulate(map(len, pieces), initial=0))
@@ -71,7 +71,7 @@ def unpack_pieces(
         parts = [views[number][max(0, start - ends[number]) : stop - ends[number]] for number in numbers]
         return parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
 
-    def batches(table: TableSpec, owned: range, span: slice) -> list[Batch]:
+    def batches(table: TableSpec, owned: range, span: slice) -> list[RowGradients]:
         count, size = rows_in(table, span.stop - span.start), 4 * table.dim
         first = span.start + _WORD * count
         last = first + size * count
@@ -79,7 +79,7 @@ def unpack_pieces(
         check_hashes(table, hashes, owned)
         inner = {(end - first + up) // size for end in ends if first < end < last for up in (0, size - 1)}
         return [
-            Batch(
+            RowGradients(
                 hashes[start:stop],
                 np.frombuffer(read(first + size * start, first + size * stop), FLOAT).reshape(-1, table.dim),
                 counts[start:stop] if table.counted else None,
@@ -110,7 +110,7 @@ def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[sl
     return spans
 
 
-def first_non_finite(batch: Batch) -> tuple[int, float] | None:
+def first_non_finite(batch: RowGradients) -> tuple[int, float] | None:
     """The key and the value of the first NaN or infinity in the gradients; None if all are finite."""
     flat = batch.gradients.reshape(-1)
     at = first_beyond(Codec.FP32, flat) if flat.size else None

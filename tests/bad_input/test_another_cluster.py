@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.admin.requests import Admin, Refused
+from paramserver.admin.requests import Admin, RequestRejected
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.lab.cluster import Cluster
 from paramserver.net.channels import open_channel
@@ -111,6 +111,6 @@ def test_a_client_notices_that_its_cluster_was_begun_anew() -> None:
                 with pytest.raises(paramserver.errors.FailedPrecondition, match="was begun anew"):
                     call()
             for request in (admin.members, lambda: admin.restore_tokens([])):
-                with pytest.raises(Refused, match="was begun anew"):
+                with pytest.raises(RequestRejected, match="was begun anew"):
                     request()
             assert [(one.name, one.ranks_held) for one in new.models()] == [("mine", 0)]

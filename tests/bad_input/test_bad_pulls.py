@@ -17,7 +17,7 @@ from paramserver.net.channels import open_channel
 from paramserver.server.rpc import pull as pull_module
 from paramserver.server.rpc.calls import UNARY_BYTES_MAX
 from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.pull import Puller
+from paramserver.server.rpc.pull import PullService
 from paramserver.server.shard.reads import BlockRead
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
@@ -196,7 +196,7 @@ def test_a_version_that_never_comes_ends_at_the_deadline(anna: Client, model: pb
 def test_a_puller_without_room_says_so_at_once() -> None:
     async def pulled() -> None:
         world = World()
-        world.puller = Puller(world.groups, world.puller._leaders, world.freshness, Limits(pulls_max=1))
+        world.puller = PullService(world.groups, world.puller._leaders, world.freshness, Limits(pulls_max=1))
         first = asyncio.create_task(world.frame(version=6))
         await asyncio.sleep(0)
         refusal = await world.refusal(version=6)

@@ -60,7 +60,7 @@ def test_a_codec_has_one_name_everywhere() -> None:
 @pytest.mark.parametrize(
     ("message", "decode", "prefix", "error"),
     [
-        (pb.ShardCommand, shard_commands.decode, b"\x10\x01", shard_commands.CommandError),
+        (pb.ShardCommand, shard_commands.decode, b"\x10\x01", shard_commands.MalformedCommand),
         (pb.CatalogueCommand, catalogue_commands.decode, catalogue_commands.PREFIX, catalogue_commands.BadCommand),
     ],
     ids=["data groups", "group 0"],

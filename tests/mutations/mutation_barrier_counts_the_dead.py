@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.catalogue.locks.barriers import Meeting
+from paramserver.server.catalogue.locks.barriers import BarrierParties
 
 NAME = "barrier_counts_the_dead"
 HAZARD = "33: a barrier counts a dead party and its replacement (L4)"
@@ -10,8 +10,8 @@ CAUGHT_BY = ["tests/simulation/test_simulation_locks.py::test_locks_exclude_and_
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def reached(self: Meeting) -> int | None:
+    def reached(self: BarrierParties) -> int | None:
         steps = sorted((one.step for one in self.arrivals), reverse=True)
         return steps[self.parties - 1] if len(steps) >= self.parties else None
 
-    monkeypatch.setattr(Meeting, "reached", reached)
+    monkeypatch.setattr(BarrierParties, "reached", reached)

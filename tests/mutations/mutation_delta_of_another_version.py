@@ -4,7 +4,7 @@ import pytest
 
 from paramserver.server.catalogue.commands import PublishVersion
 from paramserver.server.catalogue.publishing import versions
-from paramserver.server.catalogue.state import PublishedVersion
+from paramserver.server.catalogue.state import VersionRecord
 
 NAME = "delta_of_another_version"
 HAZARD = "37: in the form of a delta that is applied to other weights than it was made from (P5)"
@@ -16,7 +16,7 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     kept = versions._kept
 
-    def with_gaps(published: tuple[PublishedVersion, ...], command: PublishVersion) -> tuple[PublishedVersion, ...]:
+    def with_gaps(published: tuple[VersionRecord, ...], command: PublishVersion) -> tuple[VersionRecord, ...]:
         return tuple(one for one in kept(published, command) if one.weights or one.delta)
 
     monkeypatch.setattr(versions, "_kept", with_gaps)

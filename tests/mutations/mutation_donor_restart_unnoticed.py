@@ -1,6 +1,6 @@
 import pytest
 
-from paramserver.consensus.core.paxos.recovery import Recovery
+from paramserver.consensus.core.paxos.recovery import LogRecovery
 
 NAME = "donor_restart_unnoticed"
 HAZARD = "52: Paxos: the donor restarts with another log during the recovery"
@@ -8,4 +8,4 @@ CAUGHT_BY = ["tests/unit/core/test_core_paxos.py::test_entries_of_a_restarted_do
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Recovery, "is_source", lambda self, message: message.sender == self.promise.sender)
+    monkeypatch.setattr(LogRecovery, "is_source", lambda self, message: message.sender == self.promise.sender)

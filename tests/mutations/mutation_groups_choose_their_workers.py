@@ -6,7 +6,7 @@ import pytest
 
 from paramserver.server.shard.commands import SetView
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Answer
+from paramserver.server.shard.results import StatusResult
 
 NAME = "groups_choose_their_workers"
 HAZARD = "38: a worker set that each group decides for itself"
@@ -18,7 +18,7 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     set_view = ShardMachine._set_view
 
-    def own_view(self: ShardMachine, command: SetView) -> Answer:
+    def own_view(self: ShardMachine, command: SetView) -> StatusResult:
         epochs = command.view.lease_epochs
         there = [rank for rank, epoch in enumerate(epochs) if epoch]
         if self.group % 2 and len(there) > 1:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.shard.aggregation import GradientAggregator
-from paramserver.server.shard.streams import PushStream
+from paramserver.server.shard.streams import RankStream
 from paramserver.wire.frames import PushFrame
 
 NAME = "held_sum_applied_early"
@@ -18,7 +18,7 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     take = GradientAggregator._take
 
-    def without_hold(self: GradientAggregator, stream: PushStream, frame: PushFrame, index: int, wants: bool) -> None:
+    def without_hold(self: GradientAggregator, stream: RankStream, frame: PushFrame, index: int, wants: bool) -> None:
         take(self, stream, replace(frame, hold=False), index, wants)
 
     monkeypatch.setattr(GradientAggregator, "_take", without_hold)

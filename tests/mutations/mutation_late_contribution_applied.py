@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker.push.rounds import Finished, MemberEngine
+from paramserver.worker.push.rounds import MemberEngine, RoundOutcome
 
 NAME = "late_contribution_applied"
 HAZARD = "38: in another form: who comes back counts with steps of another round (E6)"
@@ -17,7 +17,7 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     contribute = MemberEngine.contribute
 
-    async def once_more(self: MemberEngine, *contribution: Any) -> Finished:
+    async def once_more(self: MemberEngine, *contribution: Any) -> RoundOutcome:
         done = await contribute(self, *contribution)
         return done if done.counted else await contribute(self, *contribution)
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import pytest
 
 from paramserver.server.catalogue.models import table
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 
 NAME = "name_changes_hands_early"
 HAZARD = "41: first half, in the form of a load: who opens the name gets a model that a dead loader never fills (M1)"
@@ -15,7 +15,7 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def newest(found: Iterable[Model], name: str) -> Model | None:
+    def newest(found: Iterable[ModelRecord], name: str) -> ModelRecord | None:
         return max((one for one in found if one.spec.name == name), key=lambda one: one.generation, default=None)
 
     monkeypatch.setattr(table, "named", newest)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.digests import Verdict
+from paramserver.server.shard.digests import DigestVerdict
 from paramserver.server.shard.divergence import DivergenceMonitor
 
 NAME = "odd_digest_only_alarms"
@@ -13,7 +13,7 @@ CAUGHT_BY = [
 ]
 
 
-def only_alarm(self: DivergenceMonitor, verdict: Verdict) -> None:
+def only_alarm(self: DivergenceMonitor, verdict: DigestVerdict) -> None:
     self._host.alarm(f"a majority of the replicas has another {verdict.names()}")
 
 

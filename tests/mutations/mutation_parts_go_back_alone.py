@@ -7,8 +7,8 @@ import pytest
 
 from paramserver.server.catalogue.commands import RollBack
 from paramserver.server.catalogue.publishing import versions
-from paramserver.server.catalogue.sessions import Answer
-from paramserver.server.catalogue.state import Model, SessionId
+from paramserver.server.catalogue.sessions import CommandResult
+from paramserver.server.catalogue.state import ModelRecord, SessionId
 
 NAME = "parts_go_back_alone"
 HAZARD = "37: in the form of a version with parts from before and after a rollback (P1)"
@@ -19,8 +19,10 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def alone(_: Iterable[Model], model: Model, command: RollBack, session: SessionId) -> tuple[Model, ...] | Answer:
+    def alone(
+        _: Iterable[ModelRecord], model: ModelRecord, command: RollBack, session: SessionId
+    ) -> tuple[ModelRecord, ...] | CommandResult:
         rolled = versions.roll_back(model, command, session)
-        return rolled if isinstance(rolled, Answer) else (replace(model, published=rolled),)
+        return rolled if isinstance(rolled, CommandResult) else (replace(model, published=rolled),)
 
     monkeypatch.setattr(versions, "roll_back_together", alone)

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from paramserver.server.shard.commands import UpdateBlock
-from paramserver.server.shard.state import Published
+from paramserver.server.shard.state import BlockVersion
 from paramserver.server.shard.tables.commands import UpdateRows
 from paramserver.server.shard.tables.shard import TableShard
 from paramserver.wire.table_frames import joined, unpack
@@ -21,7 +21,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     update, apply_rows = TableShard.update, TableShard.apply_rows
     repeated: dict[TableShard, UpdateRows] = {}
 
-    def remember_repeats(self: TableShard, index: int, command: UpdateBlock) -> Published:
+    def remember_repeats(self: TableShard, index: int, command: UpdateBlock) -> BlockVersion:
         if isinstance(command, UpdateRows) and any(one.piece == command.piece for one in self._kept_pieces()):
             repeated[self] = command
         return update(self, index, command)

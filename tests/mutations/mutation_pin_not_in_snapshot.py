@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.shard import snapshots
-from paramserver.server.shard.step_state import Steps
+from paramserver.server.shard.step_state import StepState
 from paramserver.v1 import paramserver_pb2 as pb
 
 NAME = "pin_not_in_snapshot"
@@ -16,7 +16,7 @@ CAUGHT_BY = ["tests/unit/shard/test_shard_pins.py::test_a_snapshot_holds_what_is
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     to_proto = snapshots._steps_to_proto
 
-    def without_pin(steps: Steps) -> pb.ShardSteps:
+    def without_pin(steps: StepState) -> pb.ShardSteps:
         return to_proto(replace(steps, pin=None))
 
     monkeypatch.setattr(snapshots, "_steps_to_proto", without_pin)

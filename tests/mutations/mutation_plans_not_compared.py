@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.shard.aggregation import GradientAggregator
-from paramserver.server.shard.streams import PushStream
+from paramserver.server.shard.streams import RankStream
 from paramserver.wire.frames import PushFrame
 
 NAME = "plans_not_compared"
@@ -18,7 +18,7 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     judge = GradientAggregator._judge
 
-    def first_plan(self: GradientAggregator, stream: PushStream, frame: PushFrame) -> bool:
+    def first_plan(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
         round_ = self._rounds[self._checked(frame)]
         return judge(self, stream, frame if round_ is None else replace(frame, plan=round_.plan))
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.worker.pull.puller import Want
+from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.asynchronous import AsyncEngine
 
 NAME = "pull_ignores_clocks"
@@ -13,4 +13,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AsyncEngine, "_want", lambda self, *_: Want())
+    monkeypatch.setattr(AsyncEngine, "_want", lambda self, *_: PullTarget())

@@ -5,7 +5,7 @@ import pytest
 
 from paramserver.server.shard.commands import Small
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Answer
+from paramserver.server.shard.results import StatusResult
 
 NAME = "rank_granted_before_its_view"
 HAZARD = "35: in another form: a new leader acts on what was there before, not on what it decided (S9)"
@@ -15,7 +15,7 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def repeated_answer(self: ShardMachine, command: Small) -> Answer | None:
+    def repeated_answer(self: ShardMachine, command: Small) -> StatusResult | None:
         shard = self.shards.get(command.model)
         return None if shard is None else self._answer(shard, ok=True)
 

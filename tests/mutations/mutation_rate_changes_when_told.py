@@ -3,7 +3,7 @@ ones."""
 
 import pytest
 
-from paramserver.server.shard.step_state import Steps
+from paramserver.server.shard.step_state import StepState
 
 NAME = "rate_changes_when_told"
 HAZARD = "37: in the form of half a model of one step and half of the next: the learning rate of blocks (S11)"
@@ -14,4 +14,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Steps, "rate_at", lambda self, step: self.rates[-1].learning_rate if self.rates else None)
+    monkeypatch.setattr(StepState, "rate_at", lambda self, step: self.rates[-1].learning_rate if self.rates else None)

@@ -4,7 +4,7 @@ that lags, gives old weights."""
 import pytest
 
 from paramserver.server.rpc.freshness import Confirmation
-from paramserver.server.rpc.pull import Puller, Wanted
+from paramserver.server.rpc.pull import PullRequirement, PullService
 
 NAME = "reads_of_unconfirmed_state"
 HAZARD = "15: a process paused past the election timeout and resumed answers stale reads"
@@ -15,7 +15,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def confirmed(self: Puller, wanted: Wanted, known: Confirmation | None, deadline: float) -> None:
+    async def confirmed(
+        self: PullService, wanted: PullRequirement, known: Confirmation | None, deadline: float
+    ) -> None:
         return None
 
-    monkeypatch.setattr(Puller, "_confirmed", confirmed)
+    monkeypatch.setattr(PullService, "_confirmed", confirmed)

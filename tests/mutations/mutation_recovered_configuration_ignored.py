@@ -2,7 +2,7 @@ import pytest
 
 from paramserver.consensus.core.paxos.ballot import rank
 from paramserver.consensus.core.paxos.proposer import Proposer
-from paramserver.consensus.core.paxos.recovery import Recovery
+from paramserver.consensus.core.paxos.recovery import LogRecovery
 
 NAME = "recovered_configuration_ignored"
 HAZARD = "51: Paxos: promises are not counted again under a recovered configuration"
@@ -10,7 +10,7 @@ CAUGHT_BY = ["tests/unit/core/test_core_paxos.py::test_promises_are_counted_agai
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def lead_when_fetched(self: Proposer, recovery: Recovery) -> None:
+    def lead_when_fetched(self: Proposer, recovery: LogRecovery) -> None:
         if rank(self._state.log) >= rank(recovery.promise):
             self._lead()
         else:

@@ -3,7 +3,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.consensus.core.interface import Suffix
-from paramserver.consensus.core.paxos.recovery import Recovery
+from paramserver.consensus.core.paxos.recovery import LogRecovery
 
 NAME = "recovered_entries_restamped"
 HAZARD = "48: Paxos: recovered entries get the new ballot, and are chosen by counting"
@@ -13,9 +13,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    handle_suffix = Recovery.handle_suffix
+    handle_suffix = LogRecovery.handle_suffix
 
-    def restamp(self: Recovery, suffix: Suffix) -> None:
+    def restamp(self: LogRecovery, suffix: Suffix) -> None:
         handle_suffix(self, replace(suffix, entries=tuple(replace(one, term=suffix.term) for one in suffix.entries)))
 
-    monkeypatch.setattr(Recovery, "handle_suffix", restamp)
+    monkeypatch.setattr(LogRecovery, "handle_suffix", restamp)

@@ -4,7 +4,7 @@ import pytest
 
 from paramserver.server.shard.aggregation import GradientAggregator
 from paramserver.server.shard.machine import ShardMachine, StepOrder
-from paramserver.server.shard.streams import PushStream
+from paramserver.server.shard.streams import RankStream
 from paramserver.wire.frames import PushFrame
 
 NAME = "retry_applies_twice"
@@ -14,7 +14,7 @@ CAUGHT_BY = ["tests/simulation/test_simulation_training.py::test_a_step_sent_aga
 judge = GradientAggregator._judge
 
 
-def assume_lost(self: GradientAggregator, stream: PushStream, frame: PushFrame) -> bool:
+def assume_lost(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
     index = self.info.index_of(frame.block)
     round_ = self._rounds[index] if index is not None else None
     if round_ is not None and round_.proposed and stream not in round_.waiting:

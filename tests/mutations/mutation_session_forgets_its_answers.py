@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.catalogue.sessions import Answer, Session
+from paramserver.server.catalogue.sessions import CommandResult, SessionRecord
 
 NAME = "session_forgets_its_answers"
 HAZARD = "31: a retry after a timeout applies twice, at group 0"
@@ -13,9 +13,9 @@ CAUGHT_BY = [
 ]
 
 
-def remembers_nothing(self: Session, sequence: int) -> Answer | None:
+def remembers_nothing(self: SessionRecord, sequence: int) -> CommandResult | None:
     return None
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Session, "answered", remembers_nothing)
+    monkeypatch.setattr(SessionRecord, "answered", remembers_nothing)

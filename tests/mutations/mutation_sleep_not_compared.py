@@ -14,4 +14,4 @@ CAUGHT_BY = [
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(heartbeats, "hash_of", lambda rows: 0)
-    monkeypatch.setattr(heartbeats.Asleep, "without", lambda self, awake: (0, 0))
+    monkeypatch.setattr(heartbeats.QuiescentGroups, "without", lambda self, awake: (0, 0))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.tables.store.row_store import View
+from paramserver.server.shard.tables.store.row_store import PartView
 
 NAME = "snapshot_mixes_two_steps"
 HAZARD = "37: a snapshot has some rows of one step and some of a later one (T2)"
@@ -13,4 +13,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(View, "keep", lambda *_, **__: None)
+    monkeypatch.setattr(PartView, "keep", lambda *_, **__: None)

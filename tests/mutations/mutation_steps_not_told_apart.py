@@ -7,7 +7,7 @@ import pytest
 
 from paramserver.server.shard.aggregation import GradientAggregator
 from paramserver.server.shard.machine import ShardMachine, StepOrder
-from paramserver.server.shard.streams import PushStream
+from paramserver.server.shard.streams import RankStream
 from paramserver.wire.frames import PushFrame
 
 NAME = "steps_not_told_apart"
@@ -20,7 +20,7 @@ CAUGHT_BY = [
 judge = GradientAggregator._judge
 
 
-def as_the_next(self: GradientAggregator, stream: PushStream, frame: PushFrame) -> bool:
+def as_the_next(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
     index = self.info.index_of(frame.block)
     if index is not None and frame.step < self._versions[index]:
         frame = replace(frame, step=self._versions[index])

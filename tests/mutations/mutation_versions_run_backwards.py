@@ -7,8 +7,8 @@ import pytest
 
 from paramserver.server.catalogue.commands import PublishVersion
 from paramserver.server.catalogue.publishing import versions
-from paramserver.server.catalogue.sessions import Answer
-from paramserver.server.catalogue.state import Model, PublishedVersion
+from paramserver.server.catalogue.sessions import CommandResult
+from paramserver.server.catalogue.state import ModelRecord, VersionRecord
 
 NAME = "versions_run_backwards"
 HAZARD = "31: in the form of a version that is published late, over a newer one (P2)"
@@ -19,9 +19,9 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     publish = versions.publish
 
     def any_version(
-        model: Model, weights: Any, delta: Any, later: Any, command: PublishVersion, *others: Any
-    ) -> tuple[PublishedVersion, ...] | Answer:
+        model: ModelRecord, weights: Any, delta: Any, later: Any, command: PublishVersion, *others: Any
+    ) -> tuple[VersionRecord, ...] | CommandResult:
         made = publish(replace(model, published=()), weights, delta, later, command, *others)
-        return made if isinstance(made, Answer) else (*model.published, *made)[-command.keep :]
+        return made if isinstance(made, CommandResult) else (*model.published, *made)[-command.keep :]
 
     monkeypatch.setattr(versions, "publish", any_version)

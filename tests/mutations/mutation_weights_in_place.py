@@ -3,7 +3,7 @@
 import pytest
 
 from paramserver.numerics.types import Flat
-from paramserver.server.shard.state import Published, Shard
+from paramserver.server.shard.state import BlockVersion, Shard
 
 NAME = "weights_in_place"
 HAZARD = "37: weights overwritten in place"
@@ -12,7 +12,7 @@ CAUGHT_BY = [
 ]
 
 
-def same_buffer(self: Shard, block: Published) -> Flat:
+def same_buffer(self: Shard, block: BlockVersion) -> Flat:
     assert block.weights is not None
     block.weights.flags.writeable = True
     return block.weights

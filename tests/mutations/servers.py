@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paramserver.lab.chaos import nemesis
-from paramserver.lab.chaos.plan import Entry, Plan
+from paramserver.lab.chaos.plan import Entry, FaultPlan
 from paramserver.lab.chaos.result import ChaosResult
 from paramserver.lab.chaos.run import ChaosOptions, run_chaos
 from paramserver.processes import patience
@@ -63,7 +63,7 @@ BROKEN = (
 
 def run(broken: Broken, *, mutated: bool = True) -> ChaosResult:
     """`mutated` False: the same run of sound servers, which must find nothing."""
-    plan = Plan(
+    plan = FaultPlan(
         name=broken.mutation.replace("_", "-"),
         margin=2,
         rest_s=(0.2, 0.3),

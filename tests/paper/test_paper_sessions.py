@@ -13,9 +13,9 @@ from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason
 from paramserver.consensus.core.interface import EntryKind
 from paramserver.server.catalogue import commands, sessions
-from paramserver.server.catalogue.commands import ClaimRank, ClientCommand, CreateModel, Envelope, OpenSession
+from paramserver.server.catalogue.commands import ClaimRank, ClientCommand, CommandEnvelope, CreateModel, OpenSession
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.sessions import ANSWERS_MAX, Answer
+from paramserver.server.catalogue.sessions import ANSWERS_MAX, CommandResult
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Duplicate, Updated
 from tests.unit.catalogue.test_catalogue_machine import GROUPS, Driver, secret, spec
@@ -26,11 +26,11 @@ CLAIM = ClaimRank(1, 1, 0)
 
 
 def request(command: ClientCommand, sequence: int, *, name: str = "anna", session: int = 1) -> bytes:
-    return commands.encode(Envelope(command, session, sequence, secret(name)))
+    return commands.encode(CommandEnvelope(command, session, sequence, secret(name)))
 
 
 def opening(name: str = "anna") -> bytes:
-    return commands.encode(Envelope(OpenSession(name.encode().ljust(16), secret(name), name)))
+    return commands.encode(CommandEnvelope(OpenSession(name.encode().ljust(16), secret(name), name)))
 
 
 class Replicated:
@@ -145,7 +145,7 @@ def test_6_3_clients_are_known_by_a_session_that_a_command_opened() -> None:
     group.propose(opening("anna"), opening("bert"), opening("anna"))
     list(group.machines())
     for answers in group.answers.values():
-        assert [answer.value for answer in answers if isinstance(answer, Answer)] == [1, 2, 1]
+        assert [answer.value for answer in answers if isinstance(answer, CommandResult)] == [1, 2, 1]
 
 
 def test_6_3_servers_agree_on_when_to_expire_a_session() -> None:

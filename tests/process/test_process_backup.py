@@ -18,7 +18,7 @@ import pytest
 
 import paramserver
 from paramserver.admin import backup, certificates
-from paramserver.admin.requests import Admin, Refused
+from paramserver.admin.requests import Admin, RequestRejected
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.model.versions import part_name
@@ -125,7 +125,10 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
             assert model.step == saved
             assert [step(model) for _ in range(LATER)] == trained[saved : saved + LATER]
         assert Admin([new.addresses[1]]).tokens() == tokens
-        with patch.dict(os.environ, {ACCESS_TOKEN: ""}), pytest.raises(Refused, match="no access token was sent"):
+        with (
+            patch.dict(os.environ, {ACCESS_TOKEN: ""}),
+            pytest.raises(RequestRejected, match="no access token was sent"),
+        ):
             Admin([new.addresses[1]]).tokens()
 
 

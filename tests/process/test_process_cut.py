@@ -18,7 +18,7 @@ import paramserver
 from paramserver.admin import backup, backup_folder
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin
-from paramserver.cli.backup import Lines
+from paramserver.cli.backup import ProgressLines
 from paramserver.lab.cluster import Cluster
 from paramserver.worker.checkpoint import files
 from tests.process.small import SMALL
@@ -39,7 +39,7 @@ def two_models(client: paramserver.Client) -> list[paramserver.Model]:
 def backed_up(cluster: Cluster, folder: Path) -> backup_folder.Manifest:
     with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client, backup_folder.open_new(folder) as to:
         return backup.create(
-            client, Admin(list(cluster.addresses.values())), to, timeout_s=PATIENT_S, report=Lines(sys.stdout)
+            client, Admin(list(cluster.addresses.values())), to, timeout_s=PATIENT_S, report=ProgressLines(sys.stdout)
         )
 
 
@@ -116,7 +116,9 @@ def test_leaders_that_die_during_a_backup_cost_it_nothing(tmp_path: Path) -> Non
         cluster.await_leaders(range(4))
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             admin = Admin([cluster.addresses[1]])
-            backup.restore(client, admin, tmp_path / "backup", made, timeout_s=PATIENT_S, report=Lines(sys.stdout))
+            backup.restore(
+                client, admin, tmp_path / "backup", made, timeout_s=PATIENT_S, report=ProgressLines(sys.stdout)
+            )
             for name, step in steps.items():
                 assert client.model(name).pull()["w"].tobytes() == trained[step], name
 
@@ -155,7 +157,7 @@ def test_a_backup_that_goes_on_has_the_rates_of_now(
 ) -> None:
     cluster, client = resting
     with (
-        patch.object(backup_folder.Unfinished, "finish", side_effect=InterruptedError),
+        patch.object(backup_folder.BackupWriter, "finish", side_effect=InterruptedError),
         pytest.raises(InterruptedError),
     ):
         backed_up(cluster, tmp_path)

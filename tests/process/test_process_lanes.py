@@ -20,7 +20,7 @@ from paramserver.lab.cluster import Cluster
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
 from paramserver.net import lanes
-from paramserver.net.lanes import Lane, Offer
+from paramserver.net.lanes import Lane, LaneOffer
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
@@ -106,8 +106,8 @@ def test_faults_of_a_lane_change_no_bit(cluster: Cluster, monkeypatch: pytest.Mo
     links.start()
     way = int(links.dial(CLIENT)[f"127.0.0.1:{port}"].rpartition(":")[2])
 
-    def detour(host: str, offer: Offer, *, timeout_s: float, certificates: None = None) -> Lane:
-        return real(host, Offer(way, offer.key), timeout_s=timeout_s)
+    def detour(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
+        return real(host, LaneOffer(way, offer.key), timeout_s=timeout_s)
 
     monkeypatch.setattr(lanes, "connect", detour)
     monkeypatch.setattr("paramserver.worker.transport.lanes.BREAKS_MAX", math.inf)  # Each fault must meet a lane.
@@ -135,7 +135,7 @@ def test_faults_of_a_lane_change_no_bit(cluster: Cluster, monkeypatch: pytest.Mo
 def test_where_the_way_is_shut_it_goes_over_grpc_and_is_said_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def shut(host: str, offer: Offer, *, timeout_s: float, certificates: None = None) -> Lane:
+    def shut(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
         raise ConnectionRefusedError("refused")
 
     monkeypatch.setattr(lanes, "connect", shut)
@@ -151,12 +151,12 @@ def test_where_the_way_is_shut_it_goes_over_grpc_and_is_said_once(
     assert "--lane-listen" in said[0]
 
 
-def offered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Offer:
+def offered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> LaneOffer:
     """An offer that a client has used."""
-    offers: list[Offer] = []
+    offers: list[LaneOffer] = []
     real = lanes.connect
 
-    def noted(host: str, offer: Offer, *, timeout_s: float, certificates: None = None) -> Lane:
+    def noted(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
         offers.append(offer)
         return real(host, offer, timeout_s=timeout_s)
 
@@ -171,7 +171,7 @@ def test_only_a_fresh_key_opens_a_lane(cluster: Cluster, monkeypatch: pytest.Mon
     before = gauge(cluster, "lanes_refused")
     for key in (used.key, os.urandom(16), bytes(16)):
         with pytest.raises(OSError):
-            lanes.connect("127.0.0.1", Offer(used.port, key), timeout_s=PATIENT_S)
+            lanes.connect("127.0.0.1", LaneOffer(used.port, key), timeout_s=PATIENT_S)
     for data in (b"GET / HTTP/1.1\r\n\r\n" * 3, os.urandom(4096), b"PSLANE1>"[:3] + b"x" * 40):
         with socket.create_connection(("127.0.0.1", used.port), PATIENT_S) as stranger:
             stranger.sendall(data)

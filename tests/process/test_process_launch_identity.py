@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.cli.launcher.rendezvous import Rendezvous, Settings
+from paramserver.cli.launcher.rendezvous import JobSettings, Rendezvous
 from paramserver.lab.cluster import Cluster
 
 
@@ -11,7 +11,7 @@ def test_a_replacement_joins_the_running_launch_and_the_next_job_begins_another(
 
     def join(node_rank):
         servers = cluster.endpoints.split(",")
-        settings = Settings(servers, False, 2, node_rank, "job", f"host{node_rank}", "-n 1", 60, 2, [__file__])
+        settings = JobSettings(servers, False, 2, node_rank, "job", f"host{node_rank}", "-n 1", 60, 2, [__file__])
         launchers.append(Rendezvous(settings, print))
         launchers[-1].join()
         return launchers[-1]

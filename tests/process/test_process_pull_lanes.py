@@ -14,9 +14,9 @@ import pytest
 import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.net import lanes
-from paramserver.net.lanes import Lane, LaneBroken, Offer
+from paramserver.net.lanes import Lane, LaneBroken, LaneOffer
 from paramserver.server.catalogue.leader import HOLD_MS
-from paramserver.worker.publish.held import Held
+from paramserver.worker.publish.held import VersionCache
 from paramserver.worker.pull import blocks
 from paramserver.worker.transport.pull_lanes import PullLane
 from tests.process.small import SMALL
@@ -55,7 +55,7 @@ def test_versions_come_on_lanes_that_are_used_again(cluster: Cluster, monkeypatc
     opened, used = [], []
     real_connect, real_next = lanes.connect, PullLane.next
 
-    def connect(host: str, offer: Offer, *, timeout_s: float, certificates: None = None) -> Lane:
+    def connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
         opened.append(offer.key)
         return real_connect(host, offer, timeout_s=timeout_s)
 
@@ -124,7 +124,7 @@ def test_a_reader_that_stands_still_holds_up_nobody(cluster: Cluster, monkeypatc
 def test_where_the_way_is_shut_versions_come_over_grpc(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     weights = published(cluster, "shut")
 
-    def shut(host: str, offer: Offer, *, timeout_s: float, certificates: None = None) -> Lane:
+    def shut(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:
         raise ConnectionRefusedError("refused")
 
     monkeypatch.setattr(lanes, "connect", shut)
@@ -145,7 +145,7 @@ def test_a_reader_that_needs_many_versions_time_for_the_whole_reads_it_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The deltas from there were gone by then, so it began anew, for as long as the trainer published."""
-    weights, real, wholes = np.zeros(1 << 19, np.float32), Held.whole, []
+    weights, real, wholes = np.zeros(1 << 19, np.float32), VersionCache.whole, []
     with (
         paramserver.connect(cluster.endpoints) as client,
         paramserver.Publisher(client, "busy", keep=1, keep_deltas=2) as publisher,
@@ -156,7 +156,7 @@ def test_a_reader_that_needs_many_versions_time_for_the_whole_reads_it_once(
                 weights[version] = 1
                 publisher.publish({"w": weights}, version=version)
 
-        def slowly(held: Held, flat: npt.NDArray[np.float32], size: int, named: bytes) -> None:
+        def slowly(held: VersionCache, flat: npt.NDArray[np.float32], size: int, named: bytes) -> None:
             wholes.append(named)
             if len(wholes) == 1:
                 time.sleep(HOLD_MS / 1000)  # so long the servers keep what was newest when a reader asked
@@ -164,6 +164,6 @@ def test_a_reader_that_needs_many_versions_time_for_the_whole_reads_it_once(
             real(held, flat, size, named)
 
         publish(range(1, 3))
-        monkeypatch.setattr(Held, "whole", slowly)
+        monkeypatch.setattr(VersionCache, "whole", slowly)
         found = pulled(cluster, "busy")
     assert (list(np.flatnonzero(found)), len(wholes)) == ([1, 2], 1)

@@ -9,7 +9,7 @@ import grpc.aio
 import numpy as np
 
 import paramserver
-from paramserver.admin.status import Unreachable, leaders
+from paramserver.admin.status import UnreachableNode, leaders
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
@@ -73,7 +73,7 @@ def test_servers_far_from_each_other_elect_at_once(tmp_path: Path) -> None:
 
 def _term(cluster: Cluster, node: int) -> int:
     answer = cluster.status(node, timeout_s=60)
-    assert not isinstance(answer, Unreachable)
+    assert not isinstance(answer, UnreachableNode)
     group = answer.group(1)
     assert group is not None
     return group.term

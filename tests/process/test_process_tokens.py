@@ -18,7 +18,7 @@ import pytest
 
 import paramserver
 from paramserver.admin import certificates
-from paramserver.admin.requests import Admin, Refused
+from paramserver.admin.requests import Admin, RequestRejected
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
 from paramserver.net.tls import ACCESS_TOKEN, Tls, certificates_of
@@ -63,7 +63,7 @@ def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         with Cluster(folder=tmp_path_factory.mktemp("guarded"), options=options) as running:
             caught_up(running)
             admin = Admin(list(running.addresses.values()))
-            with pytest.raises(Refused, match="must be a non-expiring admin token"):
+            with pytest.raises(RequestRejected, match="must be a non-expiring admin token"):
                 admin.create_token("worker")
             patch.setenv(ACCESS_TOKEN, made(running, folder, "admin").access_token)
             yield running

@@ -12,7 +12,7 @@ import pytest
 
 import paramserver
 from paramserver.admin import requests, status
-from paramserver.admin.requests import Admin, Refused
+from paramserver.admin.requests import Admin, RequestRejected
 from paramserver.lab.cluster import PARAMSERVER, Cluster
 from tests.process.small import SMALL
 
@@ -49,7 +49,7 @@ def test_a_server_of_another_cluster_is_noticed_also_when_it_is_far_away(cluster
     clusters[B].pause(1)
     answering.start()
     try:
-        with pytest.raises(Refused, match="clusters"):
+        with pytest.raises(RequestRejected, match="clusters"):
             admin._open_session()
     finally:
         answering.join()
@@ -97,5 +97,5 @@ def test_servers_that_answer_late_are_told_apart_too(
 ) -> None:
     """As when a script starts a command beside its servers."""
     monkeypatch.setattr(requests, "cluster_of", lambda *_, **__: monkeypatch.undo())  # nobody answers at first
-    with pytest.raises(Refused, match="the servers belong to different clusters"):
+    with pytest.raises(RequestRejected, match="the servers belong to different clusters"):
         Admin([clusters[A].addresses[1], clusters[B].addresses[1]]).members()

@@ -14,11 +14,11 @@ from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.api.client import Client
-from paramserver.worker.api.group import Group
+from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
-from paramserver.worker.local_steps.replica import Entry, Role
-from paramserver.worker.local_steps.run import Run
-from paramserver.worker.local_steps.settings import USUAL_OUTER, Settings
+from paramserver.worker.local_steps.replica import TensorEntry, TensorRole
+from paramserver.worker.local_steps.run import DiLoCoRun
+from paramserver.worker.local_steps.settings import USUAL_OUTER, DiLoCoSettings
 from paramserver.worker.types.tensors import Array
 
 __all__ = ["DiLoCo", "set_weights"]
@@ -71,7 +71,7 @@ class DiLoCo(keras.callbacks.Callback):
         super().__init__()
         if rounds is not None and (isinstance(rounds, bool) or not isinstance(rounds, int) or rounds < 1):
             raise InvalidArgument(f"rounds {rounds!r}", "expected a whole number from 1, or None")
-        self._settings = Settings(
+        self._settings = DiLoCoSettings(
             name=name,
             sync_every=sync_every,
             outer=USUAL_OUTER if outer is None else outer,
@@ -87,7 +87,7 @@ class DiLoCo(keras.callbacks.Callback):
             options=options,
         )
         self._servers, self._rounds = servers, rounds
-        self._run: Run | None = None
+        self._run: DiLoCoRun | None = None
         self._joined = self._was_complete = False
         self._batches = 0
         """Of the current epoch."""
@@ -121,11 +121,11 @@ class DiLoCo(keras.callbacks.Callback):
                 "compile the model with fewer steps per execution",
             )
         replica = _Replica(model)
-        self._run = run = Run(
+        self._run = run = DiLoCoRun(
             self._settings,
             self._servers,
             replica,
-            Group(),
+            WorkerGroup(),
             before_exchange=lambda: replica.check_exchanged(run.exchanged),
             after_reset=self._reset_optimizer,
             network=model,
@@ -210,7 +210,9 @@ def set_weights(model: keras.Model, weights: Mapping[str, Any]) -> None:
     replica = _Replica(model)
     shapes = {name: entry.shape for name, entry in replica.entries.items()}
     wrong = [name for name in weights if shapes.get(name) != tuple(weights[name].shape)]
-    wrong += [name for name, entry in replica.entries.items() if entry.role is Role.TRAINED and name not in weights]
+    wrong += [
+        name for name, entry in replica.entries.items() if entry.role is TensorRole.TRAINED and name not in weights
+    ]
     if wrong:
         raise InvalidArgument(f"the weights do not fit the model: {listed(wrong, ', ')}", "build the same layers")
     for name in weights:
@@ -226,13 +228,15 @@ class _Replica:
         self._model = model
         self._variables = {f"{position}.{one.name}": one for position, one in enumerate(model.weights)}
         frozen = {id(one) for layer in model._flatten_layers() if not layer.trainable for one in layer.weights}
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, TensorEntry] = {}
         for name, one in self._variables.items():
-            role = Role.TRAINED if one.trainable else Role.FROZEN if id(one) in frozen else Role.BUFFER
-            if role is Role.TRAINED and one.dtype not in ("float32", "bfloat16", "float16"):
+            role = (
+                TensorRole.TRAINED if one.trainable else TensorRole.FROZEN if id(one) in frozen else TensorRole.BUFFER
+            )
+            if role is TensorRole.TRAINED and one.dtype not in ("float32", "bfloat16", "float16"):
                 raise InvalidArgument(f"weight {one.path!r}: expected float32, bfloat16 or float16, not {one.dtype}")
             if 0 not in one.shape:
-                self.entries[name] = Entry(tuple(one.shape), role)
+                self.entries[name] = TensorEntry(tuple(one.shape), role)
 
     def check_exchanged(self, exchanged: set[str]) -> None:
         """Raises FailedPrecondition."""

@@ -36,7 +36,7 @@ APPEAR_S = 5.0
 
 
 @dataclass
-class Source(WeightTransferInitInfo):
+class SourceInfo(WeightTransferInitInfo):
     """`servers` as `connect` takes them; `name` of what is published. `strict`: see `vllm_check.check`."""
 
     servers: str
@@ -45,7 +45,7 @@ class Source(WeightTransferInitInfo):
 
 
 @dataclass
-class Wanted(WeightTransferUpdateInfo):
+class UpdateInfo(WeightTransferUpdateInfo):
     """`timeout`: seconds for the pull. `load`: if false, only pull and check the version, and keep it for the next
     request of this update."""
 
@@ -54,9 +54,9 @@ class Wanted(WeightTransferUpdateInfo):
     load: bool = True
 
 
-class Engine(WeightTransferEngine[Source, Wanted]):
-    init_info_cls = Source
-    update_info_cls = Wanted
+class Engine(WeightTransferEngine[SourceInfo, UpdateInfo]):
+    init_info_cls = SourceInfo
+    update_info_cls = UpdateInfo
 
     _client: Client | None = None
     _subscriber: Subscriber | None = None
@@ -65,7 +65,7 @@ class Engine(WeightTransferEngine[Source, Wanted]):
     _checked: object = None
     """The model and the tensor layout that passed the check last."""
 
-    def init_transfer_engine(self, init_info: Source) -> None:
+    def init_transfer_engine(self, init_info: SourceInfo) -> None:
         self.shutdown()
         self._client = connect(init_info.servers)
         self._subscriber = Subscriber(self._client, init_info.name)
@@ -75,7 +75,7 @@ class Engine(WeightTransferEngine[Source, Wanted]):
         """The model is not touched before the weights are here."""
         self._prepared = None
 
-    def receive_weights(self, update_info: Wanted) -> None:
+    def receive_weights(self, update_info: UpdateInfo) -> None:
         weights, self._prepared = self._prepared, None
         if weights is None or weights.version != update_info.version:
             weights = self._pull(update_info.version, TIMEOUT_S if update_info.timeout is None else update_info.timeout)

@@ -24,7 +24,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 from paramserver.common.listing import listed
 from paramserver.common.names import composed
 from paramserver.model.layout import Layout
-from paramserver.model.plan import Plan
+from paramserver.model.plan import StepPlan
 from paramserver.model.spec import NonFinite, Reduction
 from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
@@ -39,7 +39,7 @@ from paramserver.worker.api.model_handle import Handle
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions
 from paramserver.worker.cluster.catalogue import Catalogue, Description
-from paramserver.worker.cluster.discovery import Cluster, Discovery, Watchers
+from paramserver.worker.cluster.discovery import Cluster, Discovery, WatchStreams
 from paramserver.worker.cluster.file_limit import check_descriptors
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Route, Routes
@@ -56,7 +56,7 @@ from paramserver.worker.errors import (
     ParameterServerError,
     Unavailable,
 )
-from paramserver.worker.pull.replicas import PullPolicy, Replicas, checked_policy
+from paramserver.worker.pull.replicas import PullPolicy, ReplicaChooser, checked_policy
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.initial_values import Initial, Initializer
 from paramserver.worker.push.local_update import check_local_update
@@ -188,10 +188,10 @@ class Client(ClientLocks, ModelAdmin):
         self._cluster: Cluster
         self._problems: dict[str, str] = {}
         self._routes = Routes()
-        self._watchers: Watchers
+        self._watchers: WatchStreams
         self._catalogue: Catalogue
         self._creator: ModelCreator
-        self._replicas: Replicas
+        self._replicas: ReplicaChooser
         self._forget = interpreter_exit.close_at_end(self)
 
     # --- opening
@@ -234,9 +234,9 @@ class Client(ClientLocks, ModelAdmin):
         self._network = ClusterNetwork(self._network, self._cluster)
 
     async def _start(self, session: sessions.Session) -> None:
-        self._watchers = Watchers(self._network, self._cluster, self._routes, self.name)
+        self._watchers = WatchStreams(self._network, self._cluster, self._routes, self.name)
         self._watchers.start()
-        self._replicas = Replicas(
+        self._replicas = ReplicaChooser(
             self._policy,
             now_s=asyncio.get_running_loop().time,
             zone=self._zone,
@@ -424,7 +424,7 @@ class Client(ClientLocks, ModelAdmin):
         local_update: bool = False,
     ) -> Future[Model]:
         self._calls.check()
-        plan = Plan(max_grad_norm=checked_norm(max_grad_norm))
+        plan = StepPlan(max_grad_norm=checked_norm(max_grad_norm))
         if max_grad_norm is not None and (tensors is not None or "tables" in given) and not isinstance(tensors, Spec):
             given = {"param_groups": (), **given}
         spec = spec_asked_for(name, tensors, given, initial)

@@ -25,7 +25,7 @@ KEEPALIVE_S = 1.0
 _WORKING = b"-"
 
 
-class Group:
+class WorkerGroup:
     """A single process. Subclasses for several processes implement `_broadcast`, `_all_gather` and `_meet`."""
 
     size = 1

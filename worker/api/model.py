@@ -15,8 +15,8 @@ from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker.api.model_gather import Gathered, Gathers
 from paramserver.worker.api.model_handle import Handle
 from paramserver.worker.api.model_pull import Pulls
-from paramserver.worker.api.model_rounds import Rounds
-from paramserver.worker.api.model_steps import Handover, Steps
+from paramserver.worker.api.model_rounds import ModelRounds
+from paramserver.worker.api.model_steps import Handover, ModelSteps
 from paramserver.worker.api.model_tables import Tables
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
 from paramserver.worker.concurrency.callbacks import Progress
@@ -34,8 +34,8 @@ class Components(NamedTuple):
 
     handle: Handle
     pulls: Pulls
-    steps: Steps
-    rounds: Rounds
+    steps: ModelSteps
+    rounds: ModelRounds
     gathers: Gathers
 
 
@@ -43,7 +43,7 @@ def components(model: Model) -> Components:
     return Components(model._handle, model._pulls, model._steps, model._rounds, model._gathers)
 
 
-def steps_of(model: Model) -> Steps:
+def steps_of(model: Model) -> ModelSteps:
     """The step interface, for framework adapters."""
     return model._steps
 
@@ -67,8 +67,8 @@ class Model:
         self._handle = handle
         self._calls = handle.calls
         self._pulls = Pulls(handle)
-        self._steps = Steps(handle, self._pulls)
-        self._rounds = Rounds(handle, self._steps)
+        self._steps = ModelSteps(handle, self._pulls)
+        self._rounds = ModelRounds(handle, self._steps)
         self._gathers = Gathers(handle, self._steps)
         self._tell_closed = closed
 

@@ -28,7 +28,7 @@ from paramserver.worker.checkpoint.runs import name_of
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
 from paramserver.worker.checkpoint.tables import with_max_rows
-from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, Round
+from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, RoundRoster
 from paramserver.worker.cluster.companions import delete_companions
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
@@ -37,7 +37,7 @@ from paramserver.worker.concurrency.callbacks import Progress, reporting
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, NotFound, SpecMismatch
-from paramserver.worker.pull.replicas import Replicas
+from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.transport.network import Network
 from paramserver.worker.types.spec import check_name
 
@@ -50,7 +50,7 @@ class ModelAdmin:
     _cluster: Cluster
     _routes: Routes
     _catalogue: Catalogue
-    _replicas: Replicas
+    _replicas: ReplicaChooser
     _creator: ModelCreator
     _loads: set[str]
     """Names of the models that this client is loading."""
@@ -107,7 +107,7 @@ class ModelAdmin:
         work = models_behind(self._catalogue, name)
         return self._calls.start(work, timeout, f"model {name!r}", lambda: self._catalogue.problem)
 
-    def rounds(self, name: str, *, timeout: float | None = None) -> list[Round]:
+    def rounds(self, name: str, *, timeout: float | None = None) -> list[RoundRoster]:
         """List the latest 1,000 rounds of a model that is trained in rounds.
 
         Args:
@@ -123,10 +123,10 @@ class ModelAdmin:
         """
         return self._calls.result(self._start_rounds(name, timeout))
 
-    def _start_rounds(self, name: str, timeout: float | None) -> Future[list[Round]]:
+    def _start_rounds(self, name: str, timeout: float | None) -> Future[list[RoundRoster]]:
         self._calls.check()
 
-        async def work() -> list[Round]:
+        async def work() -> list[RoundRoster]:
             return await self._catalogue.rounds(await self._catalogue.describe(name))
 
         return self._calls.start(work(), timeout, f"rounds of {name!r}", lambda: self._catalogue.problem)

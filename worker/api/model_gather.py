@@ -10,7 +10,7 @@ from paramserver.wire.records import GATHER_BYTES_MAX
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.api.model_steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.push.rounds import MemberEngine
@@ -27,7 +27,7 @@ class Gathered(list[Any]):
 
 
 class Gathers:
-    def __init__(self, handle: Handle, steps: Steps) -> None:
+    def __init__(self, handle: Handle, steps: ModelSteps) -> None:
         self._handle = handle
         self._steps = steps
         self._gathers: Counter[tuple[int, int, str]] = Counter()
@@ -67,6 +67,6 @@ class Gathers:
         )
 
 
-def gather_once(steps: Steps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
+def gather_once(steps: ModelSteps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
     """As `Model.gather`, for a caller that never uses a key twice for one step."""
     return steps.result(Gathers(steps._handle, steps).start(value, step, key, timeout))

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from numbers import Real
 from typing import Any
 
-from paramserver.model.plan import Plan
+from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode, rate_problems
 from paramserver.worker.api.arguments import Rank, check_version
 from paramserver.worker.api.model_admin import ModelAdmin
@@ -31,7 +31,7 @@ from paramserver.worker.types.param_groups import plan_of
 
 
 class Handle:
-    def __init__(self, name: str, calls: Calls, admin: ModelAdmin, plan: Plan) -> None:
+    def __init__(self, name: str, calls: Calls, admin: ModelAdmin, plan: StepPlan) -> None:
         self.name = name
         self.calls = calls
         self.admin = admin

@@ -13,7 +13,7 @@ from paramserver.model.spec import WEIGHT_MAX, NonFinite
 from paramserver.wire.frames import PushKind
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.api.model_steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.push.gradients import PreparedGradient
@@ -28,8 +28,8 @@ WAITS_SHARE = 0.8
 """Of a contribution's time: how long one that is late may wait for the others."""
 
 
-class Rounds:
-    def __init__(self, handle: Handle, steps: Steps) -> None:
+class ModelRounds:
+    def __init__(self, handle: Handle, steps: ModelSteps) -> None:
         self._handle = handle
         self._steps = steps
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from paramserver.model.plan import Plan
+from paramserver.model.plan import StepPlan
 from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
 from paramserver.worker.api.model import Model, components
@@ -41,7 +41,7 @@ class Shares:
         handle, step = self._handle, self.version
         handle.check()
         engine, layout = handle.engine, handle.engine.layout
-        control = StepControl(layout, plan_of(layout.spec, Plan(tracked=digest), None))
+        control = StepControl(layout, plan_of(layout.spec, StepPlan(tracked=digest), None))
         given, buffer_values = handle.preparer.buffers(buffers)
         control.submit({at for at, one in enumerate(layout.spec.tensors) if one.buffer} - given, buffer_values)
         empty = set(range(layout.trained_blocks)).difference(blocks)

@@ -1,8 +1,8 @@
 """The step interface: how `Model` and the framework adapters push steps.
 
-`Steps` checks the arguments of a step and knows which step is in flight; there is at most one. A gradient is pushed
-complete with `push_pull`, or tensor by tensor through the `Handover` that `begin` returns. Both give its blocks to the
-engine (`push/engine.py`).
+`ModelSteps` checks the arguments of a step and knows which step is in flight; there is at most one. A gradient is
+pushed complete with `push_pull`, or tensor by tensor through the `Handover` that `begin` returns. Both give its blocks
+to the engine (`push/engine.py`).
 
 A gradient is copied, unless it is a buffer of `Model.buffer`, which must not change until the step is done. If the
 complete gradient must be checked before its first block is sent (S10 whole-gradient-decisions), a `Handover` sends
@@ -54,7 +54,7 @@ T = TypeVar("T")
 
 log = logging.getLogger("paramserver")
 
-observers: list[Callable[[str, Steps, int], None]] = []
+observers: list[Callable[[str, ModelSteps, int], None]] = []
 """Each receives the events of all training loops: "step" begins, a tracked loader has a "fetch", the "epoch" of that
 number begins, the loop up to that number has its "end", and "push"."""
 
@@ -88,7 +88,7 @@ class WorkerSteps:
     skipped: bool = False
 
 
-class Steps:
+class ModelSteps:
     """The steps of one handle. The public methods of `Model` document the arguments and errors."""
 
     def __init__(self, handle: Handle, pulls: Pulls) -> None:
@@ -542,7 +542,9 @@ class Handover:
         ```
     """
 
-    def __init__(self, handle: Handle, steps: Steps, buffer: Tensors, control: StepControl, target: Target) -> None:
+    def __init__(
+        self, handle: Handle, steps: ModelSteps, buffer: Tensors, control: StepControl, target: Target
+    ) -> None:
         preparer, layout = handle.preparer, handle.engine.layout
         self.step = handle.engine.step
         """The step that is pushed."""

@@ -14,9 +14,9 @@ from paramserver.worker.api.model_handle import Handle
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.user_threads import apart
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.pull.puller import Want
+from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.tables.arrays import check_names, keys_of, like
-from paramserver.worker.tables.lookup import Found
+from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.tables.recent_keys import distinct_again
 from paramserver.worker.types.consistency import ANY, Consistency
 
@@ -167,7 +167,7 @@ class Tables(Mapping[str, Table]):
         return self._later(keys, _want(version, min_version, consistency), timeout, lambda rows: rows)
 
     def _later(
-        self, keys: Mapping[str, Any], want: Want | None, timeout: float | None, pick: Callable[[TableRows], T]
+        self, keys: Mapping[str, Any], want: PullTarget | None, timeout: float | None, pick: Callable[[TableRows], T]
     ) -> Future[T]:
         call = _Lookup(self._model, keys, want)
 
@@ -181,7 +181,7 @@ class Tables(Mapping[str, Table]):
 class _Lookup:
     """One call. The keys are checked and copied on the caller's thread. `want` None: the default version."""
 
-    def __init__(self, model: Handle, keys: Mapping[str, Any], want: Want | None) -> None:
+    def __init__(self, model: Handle, keys: Mapping[str, Any], want: PullTarget | None) -> None:
         model.check()
         self._engine, self._want = model.engine, want
         tables = self._engine.model.spec.tables
@@ -201,10 +201,10 @@ class _Lookup:
                 found, shape = distinct_again(table, array), (*array.shape, table.dim)
             self._hashes[position], self._asked[name] = found.hashes, (position, given, found, shape)
 
-    async def read(self) -> Found:
+    async def read(self) -> LookupResult:
         return await self._engine.read_rows(self._hashes, self._want)
 
-    def expanded(self, found: Found) -> TableRows:
+    def expanded(self, found: LookupResult) -> TableRows:
         """Keys that were given as `Distinct` get one row per distinct key."""
         rows = {
             name: like(given, keys.expand(found.rows[at]).reshape(shape)) if shape else found.rows[at]
@@ -213,14 +213,14 @@ class _Lookup:
         return TableRows(rows, found.version, found.age_ms)
 
 
-def _want(version: int | None, min_version: int | None, consistency: Consistency | None) -> Want | None:
+def _want(version: int | None, min_version: int | None, consistency: Consistency | None) -> PullTarget | None:
     for field, value in (("version", version), ("min_version", min_version)):
         if value is not None:
             check_version(field, value)
     if consistency is not None and not isinstance(consistency, Consistency):
         raise InvalidArgument(f"consistency {consistency!r}", "expected LINEARIZABLE or bounded(age_ms)")
     if min_version is None and consistency is None:
-        return None if version is None else Want(version)
+        return None if version is None else PullTarget(version)
     if version is not None:
         raise InvalidArgument(f"both version and {'consistency' if min_version is None else 'min_version'}", "pass one")
-    return Want(None, min_version or 0, consistency or ANY)
+    return PullTarget(None, min_version or 0, consistency or ANY)

@@ -26,12 +26,12 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.block_runs import runs_of
 from paramserver.wire.records import Record
-from paramserver.worker.checkpoint.contents import Unfinished, initial_scalars
+from paramserver.worker.checkpoint.contents import PartialStep, initial_scalars
 from paramserver.worker.checkpoint.file_flat import AnyFlat, FlatSpool, is_large
 from paramserver.worker.checkpoint.tables import SavedTable, spooled
-from paramserver.worker.cluster.rank_values import RankValues
+from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.pull.destination import HeldBlocks
-from paramserver.worker.pull.puller import PulledBlock, Puller, Want
+from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
 from paramserver.worker.tables.pages import PageReader
 from paramserver.worker.types.consistency import LINEARIZABLE
 
@@ -53,7 +53,7 @@ class Blocks:
     slots: tuple[AnyFlat, ...]
     scalars: npt.NDArray[np.float64]
     records: tuple[Record, ...]
-    unfinished: Unfinished | None
+    unfinished: PartialStep | None
     tables: tuple[SavedTable, ...]
     part_clocks: tuple[clocks.Clocks, ...]
 
@@ -65,7 +65,7 @@ class BlockReader:
         self,
         layout: Layout,
         puller: Callable[[Callable[[int], None]], Puller],
-        values: RankValues,
+        values: RankValueCalls,
         *,
         weights_only: bool,
         pin: int = 0,
@@ -96,7 +96,7 @@ class BlockReader:
     async def weights(self, version: int) -> Flat:
         """Read one of the two versions that the servers keep without a pin. Raises Gone."""
         weights = np.zeros(self._layout.elements, FLOAT)
-        await self._puller(lambda _: None).pull(Want(version=version), weights)
+        await self._puller(lambda _: None).pull(PullTarget(version=version), weights)
         return weights
 
     async def read(self, step: int, arrived: Callable[[int], None], updated: Collection[int] = ()) -> Blocks:
@@ -112,7 +112,7 @@ class BlockReader:
         async def pinned(version: int, blocks: Collection[int], into: AnyFlat) -> None:
             nonlocal tracked
             for part, array in enumerate((into, *slots)):
-                want = Want(version=version, part=part, pinned=True, numbers=min(1, scalars.shape[1]))
+                want = PullTarget(version=version, part=part, pinned=True, numbers=min(1, scalars.shape[1]))
                 if self._pin:
                     want = replace(want, version=None, pin=self._pin)
                 wanted = [block for block in blocks if not part or block < layout.trained_blocks]
@@ -124,11 +124,11 @@ class BlockReader:
         await pinned(step, set(range(layout.blocks)).difference(updated), weights)
         unfinished = None
         if updated:
-            await self._pull(puller, Want(version=step), weights, updated)
+            await self._pull(puller, PullTarget(version=step), weights, updated)
         if updated and not self._weights_only:
-            unfinished = Unfinished(runs_of(updated), self._new_flat())
+            unfinished = PartialStep(runs_of(updated), self._new_flat())
             await pinned(step + 1, updated, unfinished.weights)
-        parts = await puller.part_states(Want(pinned=True, pin=self._pin)) if self._pin else {}
+        parts = await puller.part_states(PullTarget(pinned=True, pin=self._pin)) if self._pin else {}
         part_clocks = tuple(clocks.in_scalars(layout.spec, parts[block].scalars) for block in sorted(parts))
         steps = clocks.lowest((*ticks.values(), *part_clocks)) or (step,) * layout.spec.ranks
         records = await self._values.all(steps) if tracked and not self._weights_only else ()
@@ -140,7 +140,7 @@ class BlockReader:
         elements = self._layout.elements
         return FlatSpool(self._directory, elements) if self._in_files else np.zeros(elements, FLOAT)
 
-    async def _pull(self, puller: Puller, want: Want, into: AnyFlat, blocks: list[int]) -> dict[int, PulledBlock]:
+    async def _pull(self, puller: Puller, want: PullTarget, into: AnyFlat, blocks: list[int]) -> dict[int, PulledBlock]:
         if not isinstance(into, FlatSpool):
             return await puller.pull(want, into, blocks)
         layout, got, blocks = self._layout, dict[int, PulledBlock](), sorted(blocks)

@@ -52,7 +52,7 @@ Arrays: TypeAlias = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Unfinished:
+class PartialStep:
     """The part of the next step that was applied when training stopped. `weights` (elements,) holds the next version of
     `blocks`, and the checkpoint's optimizer state of these blocks belongs to that version."""
 
@@ -77,7 +77,7 @@ class Checkpoint:
     rates: tuple[tuple[int, float], ...] = ()
     origin: str = ""
     records: tuple[Record, ...] = ()
-    unfinished: Unfinished | None = None
+    unfinished: PartialStep | None = None
     tables: tuple[SavedTable, ...] = ()
     part_clocks: tuple[Clocks, ...] = ()
     """Of an asynchronous model with tables: the clocks of each part."""
@@ -223,7 +223,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
     unfinished = None
     if updated:
         pieces = [(place.start, arrays[name]) for name, place in places.items()]
-        unfinished = Unfinished(updated, flat_of(layout.elements, pieces))
+        unfinished = PartialStep(updated, flat_of(layout.elements, pieces))
     starts = {tensor.name: layout.tensor_slice(at).start for at, tensor in enumerate(spec.tensors)}
     parts = [flat_of(layout.elements, [(start, arrays[name]) for name, start in starts.items()])]
     buffers = [tensor.name for tensor in spec.tensors if tensor.buffer]

@@ -23,11 +23,11 @@ from paramserver.numerics.types import Flat
 from paramserver.wire.frames import NEXT_WEIGHTS_PART
 from paramserver.wire.records import Record
 from paramserver.worker.checkpoint import shared_state
-from paramserver.worker.checkpoint.contents import Checkpoint, Unfinished
+from paramserver.worker.checkpoint.contents import Checkpoint, PartialStep
 from paramserver.worker.checkpoint.tables import SavedTable
 from paramserver.worker.cluster.catalogue import Catalogue, Description, LoadGrant
 from paramserver.worker.cluster.discovery import Cluster
-from paramserver.worker.cluster.rank_values import RankValues
+from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
@@ -96,7 +96,9 @@ class Loader:
 
         async def fill() -> Description:
             await values.send(grant.model, grant.epoch)
-            await RankValues(self._network, self._cluster, self._routes, self._catalogue, grant.model).put(None, record)
+            await RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, grant.model).put(
+                None, record
+            )
             return await self._catalogue.open(grant.model, grant.epoch)
 
         return await self._under_lease(grant, fill())
@@ -150,7 +152,7 @@ class Loader:
                 self._network, self._cluster, self._routes, asyncio.to_thread, rows, checkpoint.part_clocks
             )
             await loader.load(grant.model, grant.epoch)
-        values = RankValues(self._network, self._cluster, self._routes, self._catalogue, grant.model)
+        values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, grant.model)
         for record in checkpoint.records:
             if record.key == shared_state.KEY:  # before the model opens, so that it never lacks that state
                 store = shared_state.store_in(record, grant.model)
@@ -159,7 +161,7 @@ class Loader:
                 await values.put(None, record)
         return await open_(grant.model, grant.epoch)
 
-    async def _send_unfinished(self, grant: LoadGrant, unfinished: Unfinished, layout: Layout) -> None:
+    async def _send_unfinished(self, grant: LoadGrant, unfinished: PartialStep, layout: Layout) -> None:
         for first, count in unfinished.blocks:
             blocks = range(first, first + count)
             self._sender = Sender(

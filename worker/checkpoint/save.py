@@ -23,13 +23,13 @@ from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.tables import COUNTS
 from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
 from paramserver.worker.cluster.discovery import Cluster
-from paramserver.worker.cluster.rank_values import RankValues
+from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.tasks import beside, first_of
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller
-from paramserver.worker.pull.replicas import Replicas
+from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.tables.pages import PageReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.types.spec import check_trained
@@ -75,7 +75,7 @@ class Saver:
         cluster: Cluster,
         routes: Routes,
         catalogue: Catalogue,
-        replicas: Replicas | None,
+        replicas: ReplicaChooser | None,
         stall_s: float | None = STALL_S,
     ) -> None:
         self._stall_s = stall_s
@@ -177,7 +177,7 @@ class Saver:
 
     async def records(self, model: Description, step: int) -> tuple[Record, ...]:
         """The newest record of every key and rank, up to that step."""
-        values = RankValues(self._network, self._cluster, self._routes, self._catalogue, model)
+        values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, model)
         return await values.all((step,) * model.spec.ranks)
 
     async def _check_not_grown(self, model: Description, blocks: Blocks) -> None:
@@ -254,7 +254,7 @@ class Saver:
             )
             return puller
 
-        values = RankValues(self._network, self._cluster, self._routes, self._catalogue, model)
+        values = RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, model)
         return BlockReader(
             layout,
             partial(made, Puller),

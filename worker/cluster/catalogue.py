@@ -19,7 +19,7 @@ from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of, shard_blocks
-from paramserver.wire.protos import View, check_spec_size, spec_from_proto, spec_to_proto, view_from_proto
+from paramserver.wire.protos import RankView, check_spec_size, spec_from_proto, spec_to_proto, view_from_proto
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Routes
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Shard:
+class ShardLocation:
     """`group` has `count` blocks from `first` on. `stride` is 0 unless the model is striped."""
 
     group: int
@@ -81,9 +81,9 @@ class Description:
     model: int
     generation: int
     spec: ModelSpec
-    shards: tuple[Shard, ...]
+    shards: tuple[ShardLocation, ...]
     placement_epoch: int
-    view: View
+    view: RankView
     open: bool
     ranks: tuple[RankHolder, ...]
     rates: tuple[tuple[int, float], ...] = ()
@@ -116,7 +116,7 @@ class InitClaim:
 @dataclass(frozen=True, slots=True)
 class RankGrant:
     lease_epoch: int
-    view: View
+    view: RankView
     lowest_version: int
     lease_ms: int
 
@@ -154,12 +154,12 @@ class ModelSummary:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class RoundStatus:
     """What group 0 answers to who is ready for a round. `view`: of that round its roster, of a later one if it is over,
     else of one before. `missing`: whom it waits for; in `closes_in_ms` it goes on without them, 0 if too few are
     ready. `begin_with`: for who was late: the version with which it goes in step with the others; 0: any newer one."""
 
-    view: View
+    view: RankView
     missing: tuple[int, ...]
     closes_in_ms: int
     begin_with: int = 0
@@ -175,7 +175,7 @@ class RoundMember:
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class RoundRoster:
     """A round as group 0 decided it. `late`: members that were not ready. `view`: rises with each. A round that lost a
     member is there twice: `blocks` says which of the model's blocks, as runs of (first, count), had it with these
     members. None: all of them."""
@@ -295,7 +295,7 @@ class Catalogue:
             generation=message.generation,
             spec=self._spec[1],
             shards=tuple(
-                Shard(one.group, one.first_block, one.blocks, one.stride)
+                ShardLocation(one.group, one.first_block, one.blocks, one.stride)
                 for one in message.shards
                 if one.blocks or self._spec[1].tables
             ),
@@ -339,7 +339,7 @@ class Catalogue:
         weight: int,
         size_bytes: int,
         wait_ms: int,
-    ) -> Standing:
+    ) -> RoundStatus:
         """Say that a member has done its local steps of a round. Not a command: it may be said again at any time."""
         request = pb.ReadyRequest(
             session=await self._open_session(),
@@ -354,9 +354,9 @@ class Catalogue:
             wait_ms=wait_ms,
         )
         answer = await self._of(model, self._call(Method.READY, request))
-        return Standing(view_from_proto(answer.view), tuple(answer.missing), answer.closes_in_ms, answer.begin_with)
+        return RoundStatus(view_from_proto(answer.view), tuple(answer.missing), answer.closes_in_ms, answer.begin_with)
 
-    async def rounds(self, model: Description, after_view: int = 0) -> list[Round]:
+    async def rounds(self, model: Description, after_view: int = 0) -> list[RoundRoster]:
         """The latest rounds, as many as group 0 keeps, of views after that one."""
         found: list[Any] = []
         while True:
@@ -440,7 +440,7 @@ class Catalogue:
 
     async def renew(
         self, model: Description, *, rank: int = 0, lease_epoch: int = 0, initialization_epoch: int = 0, pin: int = 0
-    ) -> tuple[int, View]:
+    ) -> tuple[int, RankView]:
         """Returns the lease in ms, and the current view. Not a command: renewals are not logged, so they need no
         sequence number and wait for no command before them."""
         request = pb.RenewLeaseRequest(
@@ -489,7 +489,7 @@ class Catalogue:
             raise to_error(refusal) from None
 
 
-def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[Round]:
+def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[RoundRoster]:
     found = []
     for record, later in itertools.zip_longest(records, records[1:]):
         blocks: Runs | None = None
@@ -503,7 +503,7 @@ def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[Round]:
             )
             blocks = runs_of(set(after) - before)
         members = tuple(RoundMember(one.rank, one.weight, one.size_bytes) for one in record.members)
-        found.append(Round(record.round, record.view, members, tuple(record.late), blocks))
+        found.append(RoundRoster(record.round, record.view, members, tuple(record.late), blocks))
     return found
 
 

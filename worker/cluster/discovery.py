@@ -35,7 +35,7 @@ WATCH_BACKOFF = BackoffOptions(first_ms=10, most_ms=250)
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class NodeAddress:
     node: int
     address: str
 
@@ -46,7 +46,7 @@ class Cluster:
     description. `zones`: address -> zone, as the server there said."""
 
     identity: bytes
-    nodes: dict[int, Node]
+    nodes: dict[int, NodeAddress]
     groups: dict[int, tuple[int, ...]]
     directory: int = 0
     zones: dict[str, str] = field(default_factory=dict)
@@ -62,7 +62,7 @@ class Cluster:
         told = identity_of(description)
         if description.directory < self.directory or told.cluster != self.identity:
             return False
-        nodes = {node.node: Node(node.node, node.address) for node in _members(description)}
+        nodes = {node.node: NodeAddress(node.node, node.address) for node in _members(description)}
         if not nodes:
             return False
         self.nodes = nodes
@@ -170,7 +170,7 @@ def _members(description: pb.ClusterDescription) -> list[pb.NodeDescription]:
     return [node for node in description.nodes if node.state != pb.NODE_REMOVED]
 
 
-class Watchers:
+class WatchStreams:
     """The announcement streams of a client, one from each node."""
 
     def __init__(self, network: Network, cluster: Cluster, routes: Routes, name: str) -> None:
@@ -178,7 +178,7 @@ class Watchers:
         self._cluster = cluster
         self._routes = routes
         self._name = name
-        self._tasks: dict[Node, asyncio.Task[None]] = {}
+        self._tasks: dict[NodeAddress, asyncio.Task[None]] = {}
         self._others: dict[asyncio.Task[None], None] = {}
         """Requests for a description, and cancelled watches, that have not ended yet; in order."""
         self._broken: dict[int, str] = {}
@@ -214,7 +214,7 @@ class Watchers:
             with contextlib.suppress(asyncio.CancelledError):
                 await task
 
-    async def _watch(self, node: Node) -> None:
+    async def _watch(self, node: NodeAddress) -> None:
         request = pb.AnnouncementsRequest(cluster=self._cluster.identity, client=self._name)
         backoff = Backoff(WATCH_BACKOFF, budget=self._routes.retries)
         while True:
@@ -259,7 +259,7 @@ class Watchers:
         self._others[task] = None
         task.add_done_callback(lambda done: self._others.pop(done, None))
 
-    async def _learn(self, node: Node, version: int) -> None:
+    async def _learn(self, node: NodeAddress, version: int) -> None:
         """Nodes or members changed, as `node` announced: have it describe the cluster. A few attempts are enough, for
         it announces the change again whenever its stream is reopened."""
         backoff = Backoff(WATCH_BACKOFF)

@@ -23,7 +23,7 @@ GATHER_WAIT_MS = 1000
 """How long a leader waits before it reports which ranks are missing."""
 
 
-class RankValues:
+class RankValueCalls:
     def __init__(
         self, network: Network, cluster: Cluster, routes: Routes, catalogue: Catalogue, model: Description
     ) -> None:

@@ -1,7 +1,7 @@
 """The background thread of a client: one asyncio event loop that all its streams run on.
 
-Invariants: coroutines reach the loop only through `submit`; a `Job` is done only when nothing of its coroutine runs any
-more; after `stop` nothing runs at all and `submit` raises Closed. Must not know: what runs on it.
+Invariants: coroutines reach the loop only through `submit`; a `LoopTask` is done only when nothing of its coroutine
+runs any more; after `stop` nothing runs at all and `submit` raises Closed. Must not know: what runs on it.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def outcome(future: concurrent.futures.Future[T], timeout_s: float = math.inf) -
                 raise
 
 
-class Job(concurrent.futures.Future[T]):
+class LoopTask(concurrent.futures.Future[T]):
     """A coroutine that runs on a `LoopThread`. It ends with its result or error, or with CancelledError after
     `stop`."""
 
@@ -137,9 +137,9 @@ class LoopThread:
         else:
             function()
 
-    def submit(self, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any] | None = None) -> Job[T]:
+    def submit(self, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any] | None = None) -> LoopTask[T]:
         """`awaits`: a coroutine that `coroutine` will await. It is closed if that never happens."""
-        job = Job(self, coroutine, awaits or coroutine)
+        job = LoopTask(self, coroutine, awaits or coroutine)
         if not self.call_soon(job.begin):
             coroutine.close()
             job._awaits.close()

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from paramserver.worker.concurrency import interpreter_exit
-from paramserver.worker.concurrency.event_loop import Job, outcome
+from paramserver.worker.concurrency.event_loop import LoopTask, outcome
 from paramserver.worker.errors import Cancelled, FailedPrecondition, ParameterServerError
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
 
@@ -35,7 +35,7 @@ class Future(Generic[T]):
     """
 
     def __init__(
-        self, job: Job[T], budget: Budget, what: str, why: Callable[[], str], check: Callable[[], None]
+        self, job: LoopTask[T], budget: Budget, what: str, why: Callable[[], str], check: Callable[[], None]
     ) -> None:
         self._job = job
         self._budget = budget

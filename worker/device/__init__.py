@@ -17,7 +17,7 @@ import numpy.typing as npt
 from paramserver.worker.device.backend import Backend
 from paramserver.worker.device.cuda import Cuda
 from paramserver.worker.device.guard import guarded
-from paramserver.worker.device.host import Host
+from paramserver.worker.device.host import HostBackend
 from paramserver.worker.device.probe import Gpu, found
 from paramserver.worker.errors import InvalidArgument
 
@@ -38,7 +38,7 @@ class Device:
 
     def backend(self) -> Backend:
         """A new one, with streams of its own. Raises DeviceFailed."""
-        return Host() if self.xp is np else Cuda(self.xp, self.number)
+        return HostBackend() if self.xp is np else Cuda(self.xp, self.number)
 
     def guarded(self, what: str) -> AbstractContextManager[None]:
         """What the library raises in it for lack of memory or a CUDA error is DeviceOutOfMemory or DeviceFailed;

@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from paramserver.common.listing import listed
 from paramserver.numerics.codecs import Codec, encode
-from paramserver.worker.device.dlpack import Exchange
+from paramserver.worker.device.dlpack import DlpackWrapper
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
@@ -171,7 +171,7 @@ def _exchanged(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
     """`value` as an array in host memory, and whether it holds the bits of bfloat16."""
     kind, number = _device(value)
     if kind in ON_HOST:
-        exchange = Exchange(value)
+        exchange = DlpackWrapper(value)
         return np.from_dlpack(exchange), exchange.bfloat16
     where = f"{DEVICE_NAMES.get(kind, f'device type {kind}')}:{number}"
     if kind != CUDA:
@@ -203,7 +203,7 @@ def _on_device(name: str, value: Any) -> tuple[Any, bool]:
     work that the library gave to its own. Raises InvalidArgument, DeviceFailed."""
     import cupy
 
-    exchange = Exchange(value)
+    exchange = DlpackWrapper(value)
     try:
         with guarded(f"taking tensor {name!r}"):
             return cupy.from_dlpack(exchange), exchange.bfloat16

@@ -23,7 +23,7 @@ Stream = Any
 HostArray = npt.NDArray[Any]
 
 
-class Group(Protocol):
+class TensorGroup(Protocol):
     """Tensors that are copied at once, each with its place in a flat array."""
 
     def gather(self, arrays: Sequence[Array], flat: Array, factor: float, limit: int, first: Array) -> None:
@@ -44,7 +44,7 @@ class Backend(Protocol):
     def pinned(self, elements: int, dtype: Any) -> HostArray:
         """Zeros in page-locked host memory, which the device can copy from and to without the processor."""
 
-    def group(self, places: Sequence[slice]) -> Group: ...
+    def group(self, places: Sequence[slice]) -> TensorGroup: ...
 
     def adopt(self, name: str, value: Any) -> Array:
         """Tensor `name` as a contiguous array on this device; `value` itself if it is one. Raises InvalidArgument."""

@@ -42,7 +42,7 @@ _pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)
 )
 
 
-class Exchange:
+class DlpackWrapper:
     """What `from_dlpack` of NumPy or CuPy is given in place of `value`: the same tensor, with the bits of bfloat16 as
     uint16. `bfloat16` says afterwards whether it was one."""
 

@@ -37,7 +37,7 @@ class HostGroup:
                 array[...] = flat[place].reshape(array.shape)
 
 
-class Host:
+class HostBackend:
     def zeros(self, elements: int, dtype: Any) -> HostArray:
         return np.zeros(elements, dtype)
 

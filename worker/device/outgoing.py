@@ -19,7 +19,7 @@ from paramserver.common.listing import listed
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.types import FLOAT
-from paramserver.worker.device.backend import Array, Backend, Group, Stream
+from paramserver.worker.device.backend import Array, Backend, Stream, TensorGroup
 from paramserver.worker.device.kernels import LIMITS, NOTHING
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
@@ -48,7 +48,7 @@ class _Bucket:
         self.stop = stop
         self.positions = positions
         self.missing = len(positions)
-        self.group: Group | None = None
+        self.group: TensorGroup | None = None
 
 
 class Outgoing:
@@ -74,7 +74,7 @@ class Outgoing:
         self._places = [layout.tensor_slice(position) for position in range(len(tensors))]
         self._buckets = self._cut(bucket_bytes // FLOAT.itemsize)
         self._bucket_of = {position: bucket for bucket in self._buckets for position in bucket.positions}
-        self._whole: Group | None = None
+        self._whole: TensorGroup | None = None
         self._flat = backend.zeros(layout.elements, FLOAT)
         self._first, self._first_host = backend.zeros(1, _PLACE), backend.pinned(1, _PLACE)
         plain = codec is Codec.FP32
@@ -161,7 +161,7 @@ class Outgoing:
         self._stream = stream
         self._backend.set_bits(self._first)
 
-    def _gather(self, group: Group, positions: tuple[int, ...]) -> None:
+    def _gather(self, group: TensorGroup, positions: tuple[int, ...]) -> None:
         arrays = [self._arrays[one] for one in positions]
         group.gather(arrays, self._flat, self.factor, LIMITS[self._codec], self._first)
 

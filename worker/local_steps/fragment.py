@@ -14,7 +14,7 @@ from paramserver.model.spec import ModelSpec, NonFinite
 from paramserver.worker import errors
 from paramserver.worker.api.model import Model, components
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.local_steps.replica import Values
+from paramserver.worker.local_steps.replica import TensorAccess
 from paramserver.worker.types.tensors import Array, Contributed
 
 EXCHANGE_S_MAX = 86_400.0
@@ -28,7 +28,7 @@ this share of the distance between the local and the new weights."""
 class Fragment:
     def __init__(
         self,
-        replica: Values,
+        replica: TensorAccess,
         model: Model | None,
         parameters: Mapping[str, str],
         buffers: Mapping[str, str],

@@ -22,7 +22,7 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
-from paramserver.worker.local_steps.replica import Entry, Replica, Role
+from paramserver.worker.local_steps.replica import LocalModel, TensorEntry, TensorRole
 
 log = logging.getLogger("paramserver.diloco")
 
@@ -37,7 +37,7 @@ def existing_fragments(client: Client, name: str) -> list[ModelSpec]:
     return []
 
 
-def local_names(existing: Sequence[ModelSpec], entries: Mapping[str, Entry]) -> dict[str, str] | None:
+def local_names(existing: Sequence[ModelSpec], entries: Mapping[str, TensorEntry]) -> dict[str, str] | None:
     """This worker's name for each tensor of the run; None if the run is not one of this network."""
     stored = [tensor for spec in existing for tensor in spec.tensors]
     names = {tensor.name: tensor.name for tensor in stored}
@@ -45,7 +45,7 @@ def local_names(existing: Sequence[ModelSpec], entries: Mapping[str, Entry]) -> 
         plain = {_plain(name): name for name in entries}
         names = {name: plain.get(_plain(name), "") for name in names}
     found = set(names.values())
-    trained = {name for name, entry in entries.items() if entry.role is Role.TRAINED}
+    trained = {name for name, entry in entries.items() if entry.role is TensorRole.TRAINED}
     if len(found) < len(names) or not trained <= found <= entries.keys():
         return None
     fits = all(entries[names[tensor.name]].shape == tensor.shape for tensor in stored)
@@ -56,12 +56,14 @@ def _plain(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
 
 
-def new_fragments(entries: Mapping[str, Entry], count: int) -> list[list[TensorSpec]]:
+def new_fragments(entries: Mapping[str, TensorEntry], count: int) -> list[list[TensorSpec]]:
     """Consecutive parameters with about equally many elements per fragment; the last one also has the buffers."""
-    specs = {role: list[TensorSpec]() for role in Role}
+    specs = {role: list[TensorSpec]() for role in TensorRole}
     for name, entry in entries.items():
-        specs[entry.role].append(TensorSpec(name, entry.shape, buffer=entry.role is Role.BUFFER, aliases=entry.aliases))
-    trained = specs[Role.TRAINED]
+        specs[entry.role].append(
+            TensorSpec(name, entry.shape, buffer=entry.role is TensorRole.BUFFER, aliases=entry.aliases)
+        )
+    trained = specs[TensorRole.TRAINED]
     if len(trained) < count:
         raise InvalidArgument(
             f"fragments {count}", f"expected at most {len(trained)}, the tensors that require a gradient"
@@ -75,11 +77,11 @@ def new_fragments(entries: Mapping[str, Entry], count: int) -> list[list[TensorS
         if missing and (size >= left / (missing + 1) or len(trained) - position - 1 == missing):
             left, size = left - size, 0
             parts.append([])
-    parts[-1] += specs[Role.BUFFER]
+    parts[-1] += specs[TensorRole.BUFFER]
     return parts
 
 
-def frozen_mark(replica: Replica, frozen: Sequence[str]) -> str:
+def frozen_mark(replica: LocalModel, frozen: Sequence[str]) -> str:
     """The alias under which a run records its frozen parameters; empty if it has none. All processes call this."""
     parts = [part for name in sorted(frozen) for part in (_plain(name).encode(), replica.fingerprint(name))]
     return f"{FROZEN_PREFIX}{digest(parts).hex()}" if frozen else ""

@@ -13,22 +13,22 @@ from paramserver.worker.shares.share import Share
 from paramserver.worker.types.tensors import Array
 
 
-class Role(Enum):
+class TensorRole(Enum):
     TRAINED = auto()
     FROZEN = auto()
     BUFFER = auto()
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class TensorEntry:
     """`aliases`: the further names of a tied tensor."""
 
     shape: tuple[int, ...]
-    role: Role
+    role: TensorRole
     aliases: tuple[str, ...] = ()
 
 
-class Values(Protocol):
+class TensorAccess(Protocol):
     def read(self, name: str) -> npt.NDArray[Any]:
         """A copy of a tensor. Floats are float32."""
 
@@ -38,16 +38,16 @@ class Values(Protocol):
         """Round the values in place to those that the tensor's type can represent."""
 
 
-class Replica(Values, Protocol):
+class LocalModel(TensorAccess, Protocol):
     @property
-    def entries(self) -> Mapping[str, Entry]: ...
+    def entries(self) -> Mapping[str, TensorEntry]: ...
 
     def fingerprint(self, name: str) -> bytes:
         """A digest of a frozen tensor that does not depend on how it is sharded; valid in the first process."""
 
 
-class Divisible(Replica, Protocol):
+class Divisible(LocalModel, Protocol):
     """The replica of a process group. All processes make the same calls in the same order."""
 
-    def parts(self, share: Share, names: Mapping[str, str]) -> Values:
+    def parts(self, share: Share, names: Mapping[str, str]) -> TensorAccess:
         """Access to this process's flat part of each tensor. `names` maps the names on the servers to the replica's."""

@@ -23,14 +23,14 @@ from paramserver.model.runs import fragment_name
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.worker.api.arguments import given_fields
 from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.group import Group
+from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.api.model import Model
 from paramserver.worker.api.run_identity import RunIdentity
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.local_steps import opening
 from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
-from paramserver.worker.local_steps.replica import Divisible, Replica, Role
-from paramserver.worker.local_steps.settings import Settings
+from paramserver.worker.local_steps.replica import Divisible, LocalModel, TensorRole
+from paramserver.worker.local_steps.settings import DiLoCoSettings
 from paramserver.worker.local_steps.shared_fragment import SharedFragment
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.initial import with_values
@@ -51,13 +51,13 @@ class CountsProcesses(Exception):
     """An older release created the run from DDP modules, and its `min_workers` counts their processes."""
 
 
-class Run:
+class DiLoCoRun:
     def __init__(
         self,
-        settings: Settings,
+        settings: DiLoCoSettings,
         servers: str | Sequence[str] | Client | None,
-        replica: Replica,
-        group: Group,
+        replica: LocalModel,
+        group: WorkerGroup,
         *,
         before_exchange: Callable[[], None],
         after_reset: Callable[[], None],
@@ -117,7 +117,7 @@ class Run:
         new = [] if known else opening.new_fragments(entries, settings.fragments)
         names = known or {tensor.name: tensor.name for tensors in new for tensor in tensors}
         exchanged = set(names.values())
-        frozen = [name for name, entry in entries.items() if entry.role is Role.FROZEN and name not in exchanged]
+        frozen = [name for name, entry in entries.items() if entry.role is TensorRole.FROZEN and name not in exchanged]
         mark = opening.frozen_mark(self._replica, frozen)
         for index in range(settings.fragments):
             tensors = opening.with_mark(new[index], "" if index else mark) if new else None
@@ -130,7 +130,9 @@ class Run:
                 }
                 parameters, buffers = _named(open_model(initial or None), names)
                 self._fragments.append(Fragment(self._replica, self.models[index], parameters, buffers))
-        local = [name for name, entry in entries.items() if entry.role is Role.BUFFER and name not in self.exchanged]
+        local = [
+            name for name, entry in entries.items() if entry.role is TensorRole.BUFFER and name not in self.exchanged
+        ]
         if local and group.leads:
             message = "the run %r was created without the buffers %s, so they stay local and are not saved with it"
             log.warning(message, settings.name, listed(local, ", "))

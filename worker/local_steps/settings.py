@@ -16,7 +16,7 @@ USUAL_OUTER = momentum(0.7, 0.9, nesterov=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
+class DiLoCoSettings:
     """The arguments of `paramserver.torch.DiLoCo`, which documents them. Raises InvalidArgument."""
 
     name: str

@@ -14,7 +14,7 @@ from paramserver.worker import errors
 from paramserver.worker.api.model import Model
 from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
 from paramserver.worker.local_steps.replica import Divisible
-from paramserver.worker.local_steps.settings import Settings
+from paramserver.worker.local_steps.settings import DiLoCoSettings
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.rounds import SharedRounds
@@ -25,7 +25,7 @@ class SharedFragment(Fragment):
     def __init__(
         self,
         connections: Connections,
-        settings: Settings,
+        settings: DiLoCoSettings,
         replica: Divisible,
         model: Model | None,
         parameters: Mapping[str, str],

@@ -22,7 +22,7 @@ from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.concurrency.futures import Future, settled
 from paramserver.worker.errors import Cancelled, DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.publish import publisher as blocking
-from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published
+from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Published, Retention
 from paramserver.worker.publish.subscriber import NOTHING, Waiting, Weights
 from paramserver.worker.publish.subscriber import Subscriber as BlockingSubscriber
 
@@ -65,7 +65,7 @@ class Publisher:
         self.name = name
         self._timeout = timeout
         self._publisher = blocking.Publisher.__new__(blocking.Publisher)
-        self._publisher._set_up(client._client, name, dtype, non_finite, Keep(keep, keep_deltas, keep_bytes), part)
+        self._publisher._set_up(client._client, name, dtype, non_finite, Retention(keep, keep_deltas, keep_bytes), part)
 
     def __await__(self) -> Generator[Any, None, Publisher]:
         return self._open().__await__()

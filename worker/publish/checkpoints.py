@@ -21,7 +21,7 @@ from paramserver.common.listing import listed
 from paramserver.model.spec import NonFinite
 from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError, ProtocolError
 from paramserver.worker.publish.compression import KEY, decompress
-from paramserver.worker.publish.contents import Contents, checked, written
+from paramserver.worker.publish.contents import NamedTensors, checked, written
 from paramserver.worker.publish.names import unwrapped
 
 INDEX = ".index.json"
@@ -59,7 +59,7 @@ def rounded_integers(tensors: Mapping[str, Any], dtype: str | None) -> list[str]
     """The float32 tensors of whole numbers that are too large for `dtype`. Saves and exports of a trained model
     contain its integer buffers in that form."""
     limit = _EXACT_INTEGERS.get(dtype or "")
-    if limit is None or not isinstance(tensors, Contents):
+    if limit is None or not isinstance(tensors, NamedTensors):
         return []
     floats = ((name, tensors[name]) for name, (kind, _, _) in tensors.tensors.items() if kind == "F32")
     return [name for name, one in floats if np.abs(one).max(initial=0) > limit and np.array_equal(one, np.rint(one))]
@@ -133,19 +133,19 @@ def _sharded(index: Path, report: Report) -> Mapping[str, Any]:
         for name in shard:
             if found.setdefault(name, file) != file:
                 raise CheckpointError(f"tensor {name!r} is in both {found[name]} and {file}", "save the model again")
-        # NumPy has no bfloat16: only `Contents` keeps the stored types.
-        shards.append(shard if isinstance(shard, Contents) else _contents(shard))
+        # NumPy has no bfloat16: only `NamedTensors` keeps the stored types.
+        shards.append(shard if isinstance(shard, NamedTensors) else _contents(shard))
     for name, file in places.items():
         if found.get(name) != file:
             raise CheckpointError(
                 f"{str(index)!r} lists tensor {name!r} in {file}, which does not contain it",
                 "the index and the shards belong to different checkpoints",
             )
-    return Contents.joined(shards)
+    return NamedTensors.joined(shards)
 
 
-def _contents(tensors: Mapping[str, Any]) -> Contents:
-    return Contents(written(checked(tensors, None, NonFinite.ALLOW)).raw)
+def _contents(tensors: Mapping[str, Any]) -> NamedTensors:
+    return NamedTensors(written(checked(tensors, None, NonFinite.ALLOW)).raw)
 
 
 def _file(path: Path, key: str | None, report: Report) -> Mapping[str, Any]:
@@ -153,7 +153,7 @@ def _file(path: Path, key: str | None, report: Report) -> Mapping[str, Any]:
     with reading(path):
         path.stat()
         if kind == ".safetensors":
-            file = Contents(np.fromfile(path, np.uint8))
+            file = NamedTensors(np.fromfile(path, np.uint8))
             return decompress(file)._contents if KEY in file.metadata else file
         if kind == ".npz":
             return _arrays(path)

@@ -22,7 +22,16 @@ from paramserver.numerics.types import FLOAT
 from paramserver.worker import errors
 from paramserver.worker.device.arrays import widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError
-from paramserver.worker.publish.contents import BF16, FLOATS, VALUES8, Array, Contents, Fingerprint, checked, written
+from paramserver.worker.publish.contents import (
+    BF16,
+    FLOATS,
+    VALUES8,
+    Array,
+    Fingerprint,
+    NamedTensors,
+    checked,
+    written,
+)
 from paramserver.worker.publish.weights import Weights
 
 KEY = "paramserver export"
@@ -101,7 +110,7 @@ def compress(weights: Weights, how: Compression) -> tuple[memoryview, list[Tenso
     return written(stored, metadata={"format": "pt", KEY: text}).raw.data, reports
 
 
-def decompress(file: Contents) -> Weights:
+def decompress(file: NamedTensors) -> Weights:
     """Return the weights of an export file, with quantized tensors as float32. Raises ProtocolError."""
     stored = {name: (kind, file.bits(name)[0]) for name, (kind, _, _) in file.tensors.items()}
     try:
@@ -114,13 +123,13 @@ def decompress(file: Contents) -> Weights:
         for name, shape in about["shapes"].items():
             pieces = {one: stored.pop(one) for one in (name + VALUES, name + SCALE, name + MASK) if one in stored}
             stored[name] = _restored(name, tuple(shape), pieces)
-        contents = Contents(written(stored).raw) if about["shapes"] else file
+        contents = NamedTensors(written(stored).raw) if about["shapes"] else file
         return Weights(contents, about["version"], about["epoch"], expected, tuple(contents))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ProtocolError(f"invalid export description: {error!r}"[:300]) from None
 
 
-def _tied(source: Contents, how: Compression) -> dict[str, tuple[str, ...]]:
+def _tied(source: NamedTensors, how: Compression) -> dict[str, tuple[str, ...]]:
     """All names of each tied tensor. Published weights do not record ties, so they are recognized by their contents.
     Constant tensors, such as new biases, are equal by chance."""
     groups = how.tied
@@ -133,7 +142,7 @@ def _tied(source: Contents, how: Compression) -> dict[str, tuple[str, ...]]:
     return {name: tuple(group) for group in groups for name in group}
 
 
-def _is_compressed(source: Contents, name: str, names: Sequence[str], how: Compression) -> bool:
+def _is_compressed(source: NamedTensors, name: str, names: Sequence[str], how: Compression) -> bool:
     """Raises NonFinite. Infinities are legitimate in attention masks, but cannot be compressed."""
     kind, _, raw = source.tensors[name]
     if kind not in FLOATS and kind not in VALUES8:
@@ -180,7 +189,7 @@ def _pieces(name: str, kind: str, values: Array, zeroed: Array | None, dtype: st
     return {name + VALUES if extra else name: (kind, array)} | extra
 
 
-def _smallest(source: Contents, names: Sequence[str], fraction: float) -> dict[str, Array]:
+def _smallest(source: NamedTensors, names: Sequence[str], fraction: float) -> dict[str, Array]:
     """Flat masks of the smallest elements of these tensors together. A threshold per tensor would cost far more
     accuracy, mostly in the small first layer. Ties go to the earlier elements, so that exports are reproducible."""
     ends = np.cumsum([0, *(math.prod(source.tensors[name][1]) for name in names)])

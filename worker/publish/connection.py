@@ -9,8 +9,8 @@ from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.user_threads import apart
-from paramserver.worker.pull.replicas import Replicas
-from paramserver.worker.push.initial_values import Aside
+from paramserver.worker.pull.replicas import ReplicaChooser
+from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.transport.network import Network
 
 if TYPE_CHECKING:
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class PublishingContext:
     network: Network
     cluster: Cluster
     routes: Routes
     catalogue: Catalogue
-    replicas: Replicas | None = None
-    aside: Aside = apart
+    replicas: ReplicaChooser | None = None
+    aside: RunInThread = apart
 
 
-def connection_of(client: Client) -> Connection:
-    return Connection(client._network, client._cluster, client._routes, client._catalogue, client._replicas)
+def connection_of(client: Client) -> PublishingContext:
+    return PublishingContext(client._network, client._cluster, client._routes, client._catalogue, client._replicas)

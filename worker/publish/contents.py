@@ -1,8 +1,8 @@
 """The bytes of a published version: those of a safetensors file.
 
 Tensors of any shape lie one after the other behind a description in JSON, the widest types first, so that each is
-aligned. Invariants: the same names, shapes, types and bits give the same bytes; what `Contents` accepts fits its own
-description. Must not know: clusters, versions.
+aligned. Invariants: the same names, shapes, types and bits give the same bytes; what `NamedTensors` accepts fits its
+own description. Must not know: clusters, versions.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker import errors
 from paramserver.worker.device.arrays import bits_of, check_plain, widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError
-from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, Changes
+from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, DeltaBuilder
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 Array: TypeAlias = npt.NDArray[Any]
@@ -102,7 +102,8 @@ def checked(tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite
     if not 1 <= len(tensors) <= TENSORS_MAX:
         raise InvalidArgument(f"weights: {len(tensors)} tensors", f"expected 1 to {TENSORS_MAX}")
     found = {
-        name: tensors.bits(name) if isinstance(tensors, Contents) else _bits_of(name, tensors[name]) for name in tensors
+        name: tensors.bits(name) if isinstance(tensors, NamedTensors) else _bits_of(name, tensors[name])
+        for name in tensors
     }
     return {_checked_name(name): _typed(name, *bits, dtype, non_finite) for name, bits in found.items()}
 
@@ -153,11 +154,11 @@ def _mostly_new(raw: Bytes, places: Sequence[tuple[int, Array]]) -> bool:
     return differing > WORTH * looked and looked > LOOKED_AT
 
 
-def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> Changes:
+def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> DeltaBuilder:
     """Put arrays at these bytes of the version before, on two threads if they are large."""
 
-    def put(some: Sequence[tuple[int, Array]]) -> Changes:
-        changes = Changes(flat)
+    def put(some: Sequence[tuple[int, Array]]) -> DeltaBuilder:
+        changes = DeltaBuilder(flat)
         for start, array in some:
             changes.put(start, np.ascontiguousarray(array).reshape(-1).view(np.uint8))
         return changes
@@ -250,7 +251,7 @@ def _finite(kind: str, array: Array) -> Any:
     return (array & 0x7F80) != 0x7F80 if kind == BF16 else np.isfinite(array)
 
 
-class Contents(Mapping[str, Array]):
+class NamedTensors(Mapping[str, Array]):
     """Tensors by name, read in place: NumPy arrays, of bfloat16 converted to float32, which represents it exactly."""
 
     def __init__(self, raw: Bytes) -> None:
@@ -284,7 +285,7 @@ class Contents(Mapping[str, Array]):
             raise ProtocolError(f"invalid safetensors data: {error!r}"[:300]) from None
 
     @classmethod
-    def joined(cls, parts: Sequence[Contents]) -> Contents:
+    def joined(cls, parts: Sequence[NamedTensors]) -> NamedTensors:
         """All tensors of several, in place."""
         made = cls.__new__(cls)
         made._raw, made.metadata = None, {}

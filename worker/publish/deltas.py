@@ -37,12 +37,12 @@ def delta_of(base: Flat, new: Flat) -> tuple[Flat, int] | None:
     if base.size != new.size:
         return None
     flat = base.copy()
-    changes = Changes(flat)
+    changes = DeltaBuilder(flat)
     changes.put(0, new.view(np.uint8))
     return changes.delta()
 
 
-class Changes:
+class DeltaBuilder:
     """Puts a new version in the place of the one before, and keeps in mind what differs: both in one pass, piece by
     piece, while a piece is in the processor's cache."""
 
@@ -82,7 +82,7 @@ class Changes:
             self._differences.append(new.take(places) - old.take(places))
             self._changed.append((places + first).astype(self._place_type))
 
-    def go_on(self, later: Changes) -> None:
+    def go_on(self, later: DeltaBuilder) -> None:
         """Add what was put behind all of this, into the same memory."""
         self._changed += later._changed
         self._differences += later._differences

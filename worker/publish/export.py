@@ -11,7 +11,7 @@ from paramserver.worker.checkpoint.files import NPZ, SAFETENSORS, check_path, re
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import TORCH, reading
 from paramserver.worker.publish.compression import KEY, Compression, TensorReport, compress, decompress
-from paramserver.worker.publish.contents import Contents
+from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.weights import Weights
 
 
@@ -54,7 +54,7 @@ def load_weights(path: str | os.PathLike[str]) -> Weights:
     if found.suffix.lower() in TORCH:
         raise CheckpointError(f"{str(found)!r} is not an export", "read a PyTorch file with torch.load")
     with reading(found):
-        file = Contents(np.fromfile(found, np.uint8))
+        file = NamedTensors(np.fromfile(found, np.uint8))
         if KEY not in file.metadata:
             raise CheckpointError(
                 f"{str(found)!r} is not an export, or its header is corrupted",

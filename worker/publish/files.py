@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from paramserver.common.file_names import sibling
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import INDEX, TORCH
-from paramserver.worker.publish.contents import ALIGNED, Contents
+from paramserver.worker.publish.contents import ALIGNED, NamedTensors
 from paramserver.worker.publish.names import unwrapped
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ DTYPE_KEYS = ("dtype", "torch_dtype")
 """In Transformers 5 and 4."""
 
 
-def safetensors_file(contents: Contents, *, unwrap: bool) -> list[bytes | memoryview]:
+def safetensors_file(contents: NamedTensors, *, unwrap: bool) -> list[bytes | memoryview]:
     """The pieces of a safetensors file, with the metadata that Transformers 4 requires. `unwrap`: remove the prefixes
     of PyTorch's wrappers, with which `from_pretrained` would initialize the model randomly."""
     names = unwrapped(contents) if unwrap else {}
@@ -63,7 +63,7 @@ def safetensors_file(contents: Contents, *, unwrap: bool) -> list[bytes | memory
     return [len(text).to_bytes(ALIGNED, "little") + text, *(contents.tensors[name][2].data for name in order)]
 
 
-def with_dtype(config: bytes, contents: Contents) -> bytes:
+def with_dtype(config: bytes, contents: NamedTensors) -> bytes:
     """`config`, naming the floating-point type that most of the weights have. The configuration of a quantized model
     names the type for computing, and stays as it is; so does a file that is not a Transformers configuration."""
     elements: Counter[str] = Counter()
@@ -84,7 +84,7 @@ def with_dtype(config: bytes, contents: Contents) -> bytes:
     return json.dumps(found | dict.fromkeys(DTYPE_KEYS, dtype), indent=2).encode() + b"\n"
 
 
-class Mirror:
+class ExportDirectory:
     """Of one name; one process at a time writes it."""
 
     def __init__(self, folder: Path, keep: int = 2, beside: Path | None = None) -> None:

@@ -17,7 +17,7 @@ import numpy as np
 from paramserver.common.checksum import digest
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.errors import ProtocolError
-from paramserver.worker.publish.contents import Contents
+from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.deltas import Delta
 
 _OURS = 2
@@ -31,7 +31,7 @@ class _Before:
     """They lead to the last version; None: it was sent as a whole."""
 
 
-class Held:
+class VersionCache:
     """Of one reader. Runs on any thread, one call at a time."""
 
     def __init__(self) -> None:
@@ -88,11 +88,11 @@ class Held:
             if self._flat is last:
                 self._before = _Before(before.flat, ())
 
-    def taken(self, size: int) -> Contents:
+    def taken(self, size: int) -> NamedTensors:
         """The last version, in place. Its tensors are hashed here, before a caller can write into them."""
         if self._flat is None:
             raise ValueError("nothing is held")
-        contents = Contents(self._flat.view(np.uint8)[:size])
+        contents = NamedTensors(self._flat.view(np.uint8)[:size])
         contents.fingerprints()
         return contents
 

@@ -25,10 +25,10 @@ from paramserver.model.spec import NonFinite
 from paramserver.model.versions import PARTS, part_name
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import Packed, packed
-from paramserver.worker.publish.publishing import Keep, Published, Publishing
-from paramserver.worker.publish.subscriber import LOOK_S, LOOK_S_MAX, NEWS_WAIT_MS, NOTHING, Following
+from paramserver.worker.publish.publishing import Published, Publishing, Retention
+from paramserver.worker.publish.subscriber import LOOK_S, LOOK_S_MAX, NEWS_WAIT_MS, NOTHING, VersionReader
 from paramserver.worker.transport.refusals import LeaseGone
 
 log = logging.getLogger("paramserver")
@@ -41,7 +41,7 @@ class _Discarded(Exception):
 class PartPublishing:
     """As `Publishing`, of one part."""
 
-    def __init__(self, to: Connection, name: str, keep: Keep, part: int, parts: int) -> None:
+    def __init__(self, to: PublishingContext, name: str, keep: Retention, part: int, parts: int) -> None:
         self.name = name
         self.state = ""
         """What it waits for, for error messages."""
@@ -176,7 +176,7 @@ class PartPublishing:
         """Raises InvalidArgument if a tensor is in two parts."""
         places: dict[str, int] = {}
         for part in range(self._parts):
-            weights = await Following(self._to, part_name(self.name, part)).pull(version, 0, NOTHING)
+            weights = await VersionReader(self._to, part_name(self.name, part)).pull(version, 0, NOTHING)
             for name in weights or ():
                 if places.setdefault(name, part) != part:
                     raise InvalidArgument(

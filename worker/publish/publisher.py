@@ -21,9 +21,9 @@ from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import Closed, InvalidArgument
 from paramserver.worker.publish.connection import connection_of
-from paramserver.worker.publish.contents import Contents, checked, checked_dtype, packed
+from paramserver.worker.publish.contents import NamedTensors, checked, checked_dtype, packed
 from paramserver.worker.publish.parts import PartPublishing
-from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Keep, Published, Publishing
+from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Published, Publishing, Retention
 from paramserver.worker.publish.sharded import gathered, group_for
 from paramserver.worker.types.spec import check_name
 
@@ -88,7 +88,7 @@ class Publisher:
             FailedPrecondition: A server runs a release that is too old.
             InvalidArgument: An argument is invalid.
         """
-        self._set_up(client, name, dtype, non_finite, Keep(keep, keep_deltas, keep_bytes), part)
+        self._set_up(client, name, dtype, non_finite, Retention(keep, keep_deltas, keep_bytes), part)
         self._group = group_for(process_group)
         self._group.agree("Publisher", {"name": name, "dtype": dtype, "part": part}, timeout)
         self._group.decide(lambda: self._calls.result(self._start_open(timeout)))
@@ -99,7 +99,7 @@ class Publisher:
         name: str,
         dtype: str | None,
         non_finite: NonFinite,
-        keep: Keep,
+        keep: Retention,
         part: tuple[int, int] | None,
     ) -> None:
         """All but the lease."""
@@ -243,7 +243,7 @@ def check_weights(weights: Mapping[str, Any], dtype: str | None) -> None:
 
 
 def _check_tensor_names(weights: Mapping[str, Any]) -> None:
-    if isinstance(weights, Mapping) and PARTS in weights and not isinstance(weights, Contents):
+    if isinstance(weights, Mapping) and PARTS in weights and not isinstance(weights, NamedTensors):
         raise InvalidArgument(f"the tensor name {PARTS!r} is reserved", "rename the tensor")
 
 

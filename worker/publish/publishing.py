@@ -32,10 +32,10 @@ from paramserver.worker.errors import (
     RankTaken,
     SpecMismatch,
 )
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import Packed
-from paramserver.worker.publish.deltas import WORTH, Changes
-from paramserver.worker.publish.staging import ROOM, Ahead, Staging, kept, weights_spec
+from paramserver.worker.publish.deltas import WORTH, DeltaBuilder
+from paramserver.worker.publish.staging import ROOM, PreparedBuffer, Staging, kept, weights_spec
 from paramserver.worker.push.initial_values import Initializer
 from paramserver.worker.transport.refusals import LeaseGone
 
@@ -67,7 +67,7 @@ class Published:
 
 
 @dataclass(frozen=True, slots=True)
-class Keep:
+class Retention:
     """What the servers keep: whole versions and deltas, together at most `size` bytes (None: no bound). Versions below
     `delta_from` bytes are sent as a whole as fast."""
 
@@ -80,7 +80,7 @@ class Keep:
 class Publishing:
     """The publisher of one name, on an event loop."""
 
-    def __init__(self, to: Connection, name: str, keep: Keep) -> None:
+    def __init__(self, to: PublishingContext, name: str, keep: Retention) -> None:
         self.name = name
         self._to = to
         self._keep = keep
@@ -97,8 +97,8 @@ class Publishing:
         self._published: tuple[int, tuple[PublishedVersion, ...]] | None = None
         """What is kept since this publisher's last command, and the epoch of its lease then: nobody else changes it
         under that lease. None: ask."""
-        self._ahead: Ahead | None = None
-        self._later: tuple[int, Ahead] | None = None
+        self._ahead: PreparedBuffer | None = None
+        self._later: tuple[int, PreparedBuffer] | None = None
         """A version that was published as a delta, and its whole, which is sent beside the next ones."""
 
     async def open(self) -> None:
@@ -282,11 +282,11 @@ class Publishing:
                 await place.give_up()
             raise
         elements = sent[-1].size if delta is None else int(sent[-1].size * ROOM)
-        self._ahead = Ahead(self._to, f"{self.name}{SEPARATOR}{version}{NEXT}", version, elements)
+        self._ahead = PreparedBuffer(self._to, f"{self.name}{SEPARATOR}{version}{NEXT}", version, elements)
         if not whole and self._later is None and self._half_way(described.published):
             filled = await self._to.aside(contents.flat.copy)
             name = f"{self.name}{SEPARATOR}{version}"
-            self._later = (version, Ahead(self._to, name, version, filled.size, filled))
+            self._later = (version, PreparedBuffer(self._to, name, version, filled.size, filled))
         return described.published
 
     def _half_way(self, published: tuple[PublishedVersion, ...]) -> bool:
@@ -300,7 +300,7 @@ class Publishing:
         if not published or not self._keep.deltas or contents.size < self._keep.delta_from:
             return None
         if published[-1].digest == contents.named:
-            return Changes(contents.flat).delta()  # none
+            return DeltaBuilder(contents.flat).delta()  # none
         return contents.delta if published[-1].digest == contents.base else None
 
     def _leads_on(self, size: int, published: tuple[PublishedVersion, ...]) -> bool:

@@ -6,20 +6,20 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from paramserver.worker.api.group import Group
+from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
 
 
-def group_for(process_group: Any) -> Group:
+def group_for(process_group: Any) -> WorkerGroup:
     """Raises InvalidArgument."""
     if process_group is None:
-        return Group()
+        return WorkerGroup()
     from paramserver.worker.adapters.pytorch.process_group import group_of
 
     return group_of({}, (), process_group)
 
 
-def gathered(weights: Mapping[str, Any], group: Group) -> Mapping[str, Any]:
+def gathered(weights: Mapping[str, Any], group: WorkerGroup) -> Mapping[str, Any]:
     """In the first process, the weights with each DTensor complete in host memory. Raises InvalidArgument."""
     if "torch.distributed.tensor" not in sys.modules or not isinstance(weights, Mapping):
         return weights

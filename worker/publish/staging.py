@@ -21,7 +21,7 @@ from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.worker.cluster.catalogue import LoadGrant
 from paramserver.worker.concurrency.tasks import beside
 from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.push.initial_values import Sender
 
 RENEWALS_A_LEASE = 4
@@ -34,7 +34,7 @@ ROOM = 1.25
 class Staging:
     """One place, which becomes a version or is given up."""
 
-    def __init__(self, to: Connection, grant: LoadGrant) -> None:
+    def __init__(self, to: PublishingContext, grant: LoadGrant) -> None:
         self._to = to
         self._grant = grant
         self._layout = Layout(grant.model.spec)
@@ -45,7 +45,7 @@ class Staging:
         self.elements = grant.model.spec.parameters
 
     @classmethod
-    async def made(cls, to: Connection, name: str, version: int, elements: int) -> Staging:
+    async def made(cls, to: PublishingContext, name: str, version: int, elements: int) -> Staging:
         spec = weights_spec(name, elements, BLOCK_BYTES_MAX)  # each block costs every server some time, however small
         try:
             return cls(to, await to.catalogue.load(spec, version, ()))
@@ -92,14 +92,18 @@ class Staging:
                 await self._to.catalogue.give_up_load(self._grant.model)
 
 
-class Ahead:
+class PreparedBuffer:
     """A place that is made while there is time: for the next version, or `filled` with one that is published."""
 
-    def __init__(self, to: Connection, name: str, version: int, elements: int, filled: Flat | None = None) -> None:
+    def __init__(
+        self, to: PublishingContext, name: str, version: int, elements: int, filled: Flat | None = None
+    ) -> None:
         self._made: asyncio.Future[Staging | None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._make_and_keep(to, name, version, elements, filled))
 
-    async def _make_and_keep(self, to: Connection, name: str, version: int, elements: int, filled: Flat | None) -> None:
+    async def _make_and_keep(
+        self, to: PublishingContext, name: str, version: int, elements: int, filled: Flat | None
+    ) -> None:
         made: Staging | None = None
         try:
             made = await Staging.made(to, name, version, elements)

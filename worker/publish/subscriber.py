@@ -43,14 +43,14 @@ from paramserver.worker.errors import (
     ProtocolError,
     Unavailable,
 )
-from paramserver.worker.publish.connection import Connection, connection_of
-from paramserver.worker.publish.contents import Contents, Fingerprint, packed, written
+from paramserver.worker.publish.connection import PublishingContext, connection_of
+from paramserver.worker.publish.contents import Fingerprint, NamedTensors, packed, written
 from paramserver.worker.publish.deltas import WORTH, Delta
-from paramserver.worker.publish.held import Held
+from paramserver.worker.publish.held import VersionCache
 from paramserver.worker.publish.table_following import CACHE_ROWS, REFRESH_S, TableFollowing, start_version
 from paramserver.worker.publish.table_readers import TableReader
 from paramserver.worker.publish.weights import Weights
-from paramserver.worker.pull.puller import Puller, Want
+from paramserver.worker.pull.puller import Puller, PullTarget
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 from paramserver.worker.types.consistency import LINEARIZABLE
@@ -83,10 +83,10 @@ Waiting: TypeAlias = Generator[Future[Any] | float | Callable[[], Any], Any, T]
 what takes a thread some time, and is sent the result."""
 
 
-class Following:
+class VersionReader:
     """Reads the versions of one name, on an event loop."""
 
-    def __init__(self, to: Connection, name: str) -> None:
+    def __init__(self, to: PublishingContext, name: str) -> None:
         self.name = name
         self.seen = NOTHING
         """(epoch, version) of what the caller received last."""
@@ -98,7 +98,7 @@ class Following:
         self._problems: Mapping[int, str] = {}
         """Group -> what keeps it from reading the version that is being read."""
         self._to = to
-        self._held = Held()
+        self._held = VersionCache()
         self._turn = asyncio.Lock()
         """Of who reads into `_held`, as it gives what was read last."""
         self._taking = threading.Lock()
@@ -113,7 +113,7 @@ class Following:
         """Its id, when it was described last."""
         self._known: dict[int, Description] = {}
         """Models that hold the newest version, and are held for this reader now."""
-        self._parts: list[Following] = []
+        self._parts: list[VersionReader] = []
 
     def why(self) -> str:
         """What it waits for, and why for so long, for error messages."""
@@ -265,14 +265,14 @@ class Following:
         try:
             return await self._to.aside(function)
         except asyncio.CancelledError:
-            self._held = Held()
+            self._held = VersionCache()
             raise
 
     async def _joined(self, listed: Weights) -> Weights:
         """A version that was published in parts, of which `listed` has the digests. Raises Gone."""
         digests = [bytes(one) for one in listed[PARTS]]
         if len(self._parts) != len(digests):
-            self._parts = [Following(self._to, part_name(self.name, at)) for at in range(len(digests))]
+            self._parts = [VersionReader(self._to, part_name(self.name, at)) for at in range(len(digests))]
         found: dict[int, Weights] = {}
 
         async def read(at: int) -> None:
@@ -283,7 +283,7 @@ class Following:
         except Gone:
             await asyncio.sleep(LOOK_S)  # it was rolled back: the whole follows its parts in a moment
             raise
-        contents = Contents.joined([found[at]._contents for at in range(len(digests))])
+        contents = NamedTensors.joined([found[at]._contents for at in range(len(digests))])
         return Weights(contents, listed.version, listed.epoch, listed.digest)
 
     async def exactly(self, version: int, named: bytes) -> Weights:
@@ -312,7 +312,7 @@ class Following:
         )
         self._problems = puller.problems
         joins = not self._held.named  # who follows goes first
-        await puller.pull(Want(patient=joins), flat)
+        await puller.pull(PullTarget(patient=joins), flat)
         self.received += flat.nbytes
         return flat
 
@@ -378,7 +378,7 @@ class Subscriber:
         self.name = name
         self._client = client
         self._calls = client._calls
-        self._core = Following(connection_of(client), name)
+        self._core = VersionReader(connection_of(client), name)
         self._trained: dict[str, Model] = {}
         self._tables = TableFollowing(connection_of(client), cache_rows, refresh_interval, copies=copy_tables)
 
@@ -415,7 +415,7 @@ class Subscriber:
     def _start_pull(
         self, version: int | None, min_version: int | None, newer_than: tuple[int, int], timeout: float | None
     ) -> Future[Weights | None]:
-        """As `Following.pull`."""
+        """As `VersionReader.pull`."""
         if version is not None:
             check_version("version", version)
         if min_version is not None and not (isinstance(min_version, int) and min_version < 0):

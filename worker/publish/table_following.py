@@ -22,9 +22,9 @@ from paramserver.worker.checkpoint.blocks import Pages
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import Closed, Gone, InvalidArgument
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.table_readers import CachedTable, TableCopy, TableReader
-from paramserver.worker.pull.puller import Want
+from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.types.consistency import LINEARIZABLE
 from paramserver.worker.types.tensors import Tensors
 
@@ -38,7 +38,7 @@ Step = tuple[Tensors | None, Mapping[str, TableReader]]
 
 
 class TableFollowing:
-    def __init__(self, to: Connection, cache_rows: int, refresh_s: float, *, copies: bool) -> None:
+    def __init__(self, to: PublishingContext, cache_rows: int, refresh_s: float, *, copies: bool) -> None:
         """Raises InvalidArgument."""
         if isinstance(cache_rows, bool) or not isinstance(cache_rows, int) or cache_rows < 0:
             raise InvalidArgument(f"cache_rows {cache_rows!r}", "expected an integer of at least 0")
@@ -133,7 +133,7 @@ def start_version(model: Model, newer_than: int, timeout: float) -> Future[Any]:
 
     async def work() -> Tensors | None:
         engine = model._engine
-        found = await engine.rows.read([np.empty(0, HASH)] * len(model.spec.tables), Want(None, 0, LINEARIZABLE))
+        found = await engine.rows.read([np.empty(0, HASH)] * len(model.spec.tables), PullTarget(None, 0, LINEARIZABLE))
         empty = Tensors(engine.layout)
         empty.version = found.version
         return empty if found.version > newer_than else None

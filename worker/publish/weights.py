@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from paramserver.worker.publish.contents import Array, Contents
+from paramserver.worker.publish.contents import Array, NamedTensors
 from paramserver.worker.publish.table_readers import TableReaders
 
 
@@ -26,7 +26,9 @@ class Weights(Mapping[str, Array]):
             `safetensors` and `torch()` cover only the dense tensors.
     """
 
-    def __init__(self, contents: Contents, version: int, epoch: int, named: str, changed: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, contents: NamedTensors, version: int, epoch: int, named: str, changed: tuple[str, ...] = ()
+    ) -> None:
         self.version = version
         self.epoch = epoch
         self.digest = named

@@ -9,7 +9,7 @@ from paramserver.numerics.codecs import Values
 from paramserver.worker.concurrency.tasks import first_of
 from paramserver.worker.errors import Gone
 from paramserver.worker.pull.destination import HeldBlocks
-from paramserver.worker.pull.puller import PulledBlock, Puller, Want
+from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
 from paramserver.worker.types.consistency import ANY, NEWEST
 
 STALL_S = 2.0
@@ -34,7 +34,7 @@ class NewestPuller:
                 return None
         consistency = NEWEST if newer_than is None else ANY  # Polling must not cost a round of heartbeats.
         while True:
-            got = await self._puller.pull(Want(None, least, consistency, newer_than), target, blocks)
+            got = await self._puller.pull(PullTarget(None, least, consistency, newer_than), target, blocks)
             if not any(one.fresh for one in got.values()):
                 return None
             newest = max(got.values()).version
@@ -45,14 +45,14 @@ class NewestPuller:
                     rest: dict[int, PulledBlock] | None = {}
                 else:
                     rest = await first_of(
-                        self._puller.pull(Want(newest), target, behind), self._until_stalled(behind, newest)
+                        self._puller.pull(PullTarget(newest), target, behind), self._until_stalled(behind, newest)
                     )
                 self._unfinished = newest if rest is None else 0
                 if rest is not None:
                     return got | rest
                 if newer_than is not None and newest - 1 <= newer_than:
                     return None
-                return await self._puller.pull(Want(newest - 1), target, blocks)
+                return await self._puller.pull(PullTarget(newest - 1), target, blocks)
             except Gone:
                 continue  # training has moved on, and that version is no longer kept
 

@@ -28,14 +28,14 @@ from paramserver.numerics.codecs import Codec, Values
 from paramserver.numerics.types import FLOAT
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus
-from paramserver.worker.cluster.catalogue import Description, Shard
+from paramserver.worker.cluster.catalogue import Description, ShardLocation
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch, copy_block
 from paramserver.worker.pull.destination import HeldBlocks
-from paramserver.worker.pull.replicas import Replicas
+from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error, transient
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Backoff, BackoffOptions
@@ -44,8 +44,8 @@ from paramserver.worker.types.consistency import ANY, Consistency
 ATTEMPT_TIMEOUT_S = 5.0
 """Of one call to one replica, which may have to wait there for a version that is being computed."""
 SILENCE_S = 1.0
-"""How long a replica may send nothing before the next one is asked. It is less, as `Replicas.silence_s` says, while
-there are others that were not asked yet."""
+"""How long a replica may send nothing before the next one is asked. It is less, as `ReplicaChooser.silence_s` says,
+while there are others that were not asked yet."""
 WAIT_S = 5.0
 """The same after a server said that a patient pull has to wait, which it says again every second."""
 PIECE_BYTES = 32 << 20
@@ -63,7 +63,7 @@ BACKOFF = BackoffOptions(first_ms=5, most_ms=100)
 
 
 @dataclass(frozen=True, slots=True)
-class Want:
+class PullTarget:
     """What a pull asks for: exactly `version`, or at least `min_version` and as new as `consistency` says.
     `newer_than`: weights only of blocks above that version; not with `version`."""
 
@@ -92,7 +92,7 @@ class Want:
 
 class PulledBlock(NamedTuple):
     """What was received of one block. `age_ms`: of a pull with `consistency`, how old it was at most when its replica
-    read it. `fresh`: its weights were sent; they are not for a block that is not above `Want.newer_than`."""
+    read it. `fresh`: its weights were sent; they are not for a block that is not above `PullTarget.newer_than`."""
 
     version: int
     age_ms: int = 0
@@ -106,7 +106,7 @@ class PulledBlock(NamedTuple):
 class _Order:
     """One pull: what it asks for, where the weights are put, and which blocks were received."""
 
-    want: Want
+    want: PullTarget
     target: Values | HeldBlocks
     got: dict[int, PulledBlock]
 
@@ -123,7 +123,7 @@ class Puller:
         model: Callable[[], Description],
         layout: Layout,
         codec: Codec = Codec.FP32,
-        replicas: Replicas | None = None,
+        replicas: ReplicaChooser | None = None,
         arrived: Callable[[int], None] = lambda _: None,
         unknown: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
@@ -138,12 +138,12 @@ class Puller:
         self._layout = layout
         self._codec = codec
         self._arrived = arrived
-        self._replicas = replicas or Replicas(now_s=lambda: asyncio.get_running_loop().time())
+        self._replicas = replicas or ReplicaChooser(now_s=lambda: asyncio.get_running_loop().time())
         self.problems: dict[int, str] = {}
         """Group -> why the last attempt failed, until one succeeds."""
 
     async def pull(
-        self, want: Want, target: Values | HeldBlocks, blocks: Iterable[int] | None = None
+        self, want: PullTarget, target: Values | HeldBlocks, blocks: Iterable[int] | None = None
     ) -> dict[int, PulledBlock]:
         """Fill `target` (elements,) with all blocks, or only `blocks`. Returns what was received, by block. It has no
         time limit of its own: the caller cancels it."""
@@ -168,16 +168,16 @@ class Puller:
         self, blocks: Iterable[int] | None = None, consistency: Consistency = ANY
     ) -> dict[int, PulledBlock]:
         """As `versions`, with all that is known of each block."""
-        return await self.pull(Want(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
+        return await self.pull(PullTarget(consistency=consistency, newer_than=STEP_MAX - 1), np.empty(0, FLOAT), blocks)
 
-    async def part_states(self, want: Want) -> dict[int, PulledBlock]:
+    async def part_states(self, want: PullTarget) -> dict[int, PulledBlock]:
         """Pull the parts of the model's tables, which are blocks without elements, for their versions and clocks."""
         order, model = _Order(want, np.empty(0, FLOAT), {}), self._model()
         shards = model.shards[: model.parts]
         await all_of(self._piece(shard, {self._layout.blocks + part}, order) for part, shard in enumerate(shards))
         return order.got
 
-    async def _group(self, shard: Shard, missing: list[int], order: _Order, at_once_max: int) -> None:
+    async def _group(self, shard: ShardLocation, missing: list[int], order: _Order, at_once_max: int) -> None:
         size = max(1, min(PIECE_BLOCKS_MAX, PIECE_BYTES // max(1, self._layout.block_bytes(0))))
         pieces = deque(set(missing[start : start + size]) for start in range(0, len(missing), size))
         at_once = min(len(pieces), at_once_max, PIECES_A_REPLICA * len(self._cluster.addresses(shard.group)))
@@ -189,7 +189,7 @@ class Puller:
         await all_of(lane() for _ in range(max(1, at_once)))
         self.problems.pop(shard.group, None)
 
-    async def _piece(self, shard: Shard, missing: set[int], order: _Order) -> None:
+    async def _piece(self, shard: ShardLocation, missing: set[int], order: _Order) -> None:
         """Ask replicas until every block in `missing` was received."""
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
         gone: dict[str, Refusal] = {}
@@ -259,7 +259,9 @@ class Puller:
         reachable = [one for one in members if self._network.reachable(one)]
         return [one for one in reachable or members if one not in asked]
 
-    async def _attempt(self, address: str, shard: Shard, missing: set[int], order: _Order, silence_s: float) -> None:
+    async def _attempt(
+        self, address: str, shard: ShardLocation, missing: set[int], order: _Order, silence_s: float
+    ) -> None:
         want = order.want
         timeout_s = TIMEOUT_S_MAX if want.patient else ATTEMPT_TIMEOUT_S
         frames = self._network.pull(address, self._request(shard, missing, want), timeout_s)
@@ -289,7 +291,7 @@ class Puller:
         finally:
             self._replicas.count_arrived(address, outstanding)
 
-    def _request(self, shard: Shard, missing: set[int], want: Want) -> pb.PullRequest:
+    def _request(self, shard: ShardLocation, missing: set[int], want: PullTarget) -> pb.PullRequest:
         model = self._model()
         request = pb.PullRequest(
             cluster=self._cluster.identity,
@@ -315,7 +317,7 @@ class Puller:
             request.bounded_ms = want.consistency.bounded_ms
         return request
 
-    def _take(self, frame: BlockFrame, missing: set[int], want: Want, target: Values | HeldBlocks) -> bool:
+    def _take(self, frame: BlockFrame, missing: set[int], want: PullTarget, target: Values | HeldBlocks) -> bool:
         """Check a block and put its weights into `target`. Returns whether it came with weights."""
         if frame.block not in missing:
             raise ProtocolError(f"a server sent block {frame.block}, which was not asked for")

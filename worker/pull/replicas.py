@@ -51,7 +51,7 @@ class _Server:
     """When it asked to be called again, after it had refused for a limit."""
 
 
-class Replicas:
+class ReplicaChooser:
     """`zone`: this client's. `zones()`: address -> zone, of servers that have one. `now_s`: a monotonic clock.
     `first`: which of equal servers is asked first, so that clients that start together do not all ask the same one."""
 

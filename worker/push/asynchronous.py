@@ -20,11 +20,11 @@ from paramserver.numerics.tables.keys import Hashes
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
-from paramserver.worker.pull.puller import PulledBlock, Want
+from paramserver.worker.pull.puller import PulledBlock, PullTarget
 from paramserver.worker.push.engine import ABSENT_HINT, Arrived, Engine, StepInFlight, mark
 from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.row_step import RowStep
-from paramserver.worker.tables.lookup import Found
+from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 
 
@@ -68,7 +68,7 @@ class AsyncEngine(Engine):
         """The claim has fenced the rank's earlier process in every group, so its clocks no longer change."""
         found = await self._puller.states(consistency=LINEARIZABLE)
         if self.layout.blocks:
-            found |= await self._puller.part_states(Want(consistency=LINEARIZABLE))
+            found |= await self._puller.part_states(PullTarget(consistency=LINEARIZABLE))
         self._note(found, with_weights=False)
         return self._clocks[lease.rank]
 
@@ -110,11 +110,11 @@ class AsyncEngine(Engine):
 
     # --- pulling
 
-    def _want(self, step: int, min_version: int = 0, consistency: Consistency = ANY) -> Want:
+    def _want(self, step: int, min_version: int = 0, consistency: Consistency = ANY) -> PullTarget:
         """Weights with which this rank may compute `step`."""
         spec, least = self.model.spec, clocks.floor(self.model.spec, step)
         wanted = () if self.rank is None else tuple(step if rank == self.rank else least for rank in range(spec.ranks))
-        return Want(None, min_version, consistency, min_clocks=wanted)
+        return PullTarget(None, min_version, consistency, min_clocks=wanted)
 
     def _reject_version(self, version: int | None) -> None:
         if version is not None:
@@ -123,11 +123,11 @@ class AsyncEngine(Engine):
                 "omit version=, or pass min_version=",
             )
 
-    async def read_rows(self, hashes: Sequence[Hashes], want: Want | None) -> Found:
+    async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
         if want is None and self._flight is not None and self.in_flight and self._flight.control.rows is not None:
             await asyncio.wait([self._flight.done])
         self.check()
-        want = want or Want(consistency=NEWEST if self.rank is None else ANY)
+        want = want or PullTarget(consistency=NEWEST if self.rank is None else ANY)
         self._reject_version(want.version)
         found = await self.rows.read(hashes, self._want(self.step, want.min_version, want.consistency))
         if not self.layout.blocks:

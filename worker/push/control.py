@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 from paramserver.model.layout import Layout
-from paramserver.model.plan import Plan, encode_plan
+from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM, SKIPPED
 from paramserver.numerics.types import Flat
@@ -38,7 +38,7 @@ class Selection:
 
 
 class StepControl:
-    def __init__(self, layout: Layout, plan: Plan | None = None, *, hold: bool = False) -> None:
+    def __init__(self, layout: Layout, plan: StepPlan | None = None, *, hold: bool = False) -> None:
         """`hold`: leaders must apply nothing before `submit`, so that the rank can still withdraw its gradient."""
         self._layout = layout
         self.plan = b"" if plan is None else encode_plan(plan)

@@ -27,24 +27,24 @@ from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import Hello, PushKind
 from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, first_s
-from paramserver.worker.cluster.catalogue import Catalogue, Description, Shard
-from paramserver.worker.cluster.discovery import Cluster, Watchers
+from paramserver.worker.cluster.catalogue import Catalogue, Description, ShardLocation
+from paramserver.worker.cluster.discovery import Cluster, WatchStreams
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
-from paramserver.worker.cluster.rank_values import RankValues
+from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, RankTaken
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
-from paramserver.worker.pull.puller import PulledBlock, Puller, Want
-from paramserver.worker.pull.replicas import Replicas
+from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
+from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.local_update import LocalCopy, LocalStep, ReturnedSum
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
-from paramserver.worker.tables.lookup import Found, RowReader
+from paramserver.worker.tables.lookup import LookupResult, RowReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import Budget
@@ -104,12 +104,12 @@ class Engine:
         network: Network,
         cluster: Cluster,
         routes: Routes,
-        watchers: Watchers,
+        watchers: WatchStreams,
         catalogue: Catalogue,
         model: Description,
         codec: PushCodec = Codec.FP32,
         weights_codec: Codec = Codec.FP32,
-        replicas: Replicas | None = None,
+        replicas: ReplicaChooser | None = None,
         local_update: bool = False,
     ) -> None:
         self._network = network
@@ -156,8 +156,8 @@ class Engine:
         self._finishing: dict[asyncio.Task[None], None] = {}
 
     @cached_property
-    def values(self) -> RankValues:
-        return RankValues(self._network, self._cluster, self._routes, self._catalogue, self.model)
+    def values(self) -> RankValueCalls:
+        return RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, self.model)
 
     @cached_property
     def awaited(self) -> AwaitedRanks:
@@ -281,7 +281,7 @@ class Engine:
                 self._pushers[group].resume()  # it is sent before anybody waits for it
         return flight
 
-    def _reads_nearby(self, shard: Shard) -> bool:
+    def _reads_nearby(self, shard: ShardLocation) -> bool:
         """Whether to read the shard's new weights from a follower on this machine. Replication has brought it the sums
         anyway, so the weights then cross no link."""
         replicas, synchronous = self._replicas, self.model.spec.mode in (Mode.FIXED, Mode.ELASTIC)
@@ -421,7 +421,7 @@ class Engine:
         part = flight.parts[group]
         # After an error, `_fetch` tries again and reports it.
         with contextlib.suppress(ParameterServerError):
-            await self._puller.pull(Want(version=flight.version), tensors.flat, part.without_weights)
+            await self._puller.pull(PullTarget(version=flight.version), tensors.flat, part.without_weights)
             part.pulled()
         self._group_done(flight, group)
 
@@ -488,7 +488,7 @@ class Engine:
                 missing = await flight.local.restore(missing)
             while tensors is not None and (missing is None or missing):
                 try:
-                    await self._puller.pull(Want(version=flight.version), tensors.flat, missing)
+                    await self._puller.pull(PullTarget(version=flight.version), tensors.flat, missing)
                     break
                 except Gone:
                     if not self._elastic:
@@ -554,8 +554,8 @@ class Engine:
                 return await self._pull_own(tensors, blocks)
             version = self.step
         if version is not None:
-            return mark(tensors, await self._puller.pull(Want(version), tensors.flat, blocks))
-        want = Want(None, min_version or 0, consistency, if_newer_than)
+            return mark(tensors, await self._puller.pull(PullTarget(version), tensors.flat, blocks))
+        want = PullTarget(None, min_version or 0, consistency, if_newer_than)
         got = await self._puller.pull(want, tensors.flat, blocks)
         stale = [block for block, one in got.items() if not one.fresh]
         if len(stale) == len(got):
@@ -575,12 +575,12 @@ class Engine:
         """Pull the weights that follow a step which is done."""
         await self.pull(tensors, version=flight.version)
 
-    async def read_rows(self, hashes: Sequence[Hashes], want: Want | None) -> Found:
+    async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
         """`want` None: the rows for this rank's next step, or the newest for a handle without a rank."""
         self.check()
         if want is None and self.rank is not None:
-            return await self.at_own_step(lambda version: self.rows.read(hashes, Want(version)))
-        return await self.rows.read(hashes, want or Want(consistency=NEWEST))
+            return await self.at_own_step(lambda version: self.rows.read(hashes, PullTarget(version)))
+        return await self.rows.read(hashes, want or PullTarget(consistency=NEWEST))
 
     async def at_own_step(self, read: Callable[[int], Awaitable[T]]) -> T:
         """Read the version that this rank computes its next step with. If a step was submitted, wait for it first. An
@@ -603,7 +603,7 @@ class Engine:
         self.step = self._seen = max(self.step, self._held().step)
         while True:
             try:
-                return mark(tensors, await self._puller.pull(Want(self.step), tensors.flat, blocks))
+                return mark(tensors, await self._puller.pull(PullTarget(self.step), tensors.flat, blocks))
             except Gone:
                 self.step = self._seen = await self._rejoin(self.step)
 

@@ -50,7 +50,7 @@ SMALLEST_LEASE_MS = 100
 T = TypeVar("T")
 
 
-class Aside(Protocol):
+class RunInThread(Protocol):
     """Runs a function that takes long, or belongs to the caller, without blocking the event loop."""
 
     def __call__(self, function: Callable[[], T], /) -> Awaitable[T]: ...
@@ -85,7 +85,7 @@ class Initializer:
         cluster: Cluster,
         routes: Routes,
         catalogue: Catalogue,
-        aside: Aside = apart,
+        aside: RunInThread = apart,
         rows: InitialRows | None = None,
     ) -> None:
         self._rows = RowLoader(network, cluster, routes, aside, rows or {})

@@ -32,7 +32,7 @@ from paramserver.wire.frames import BlockFrame
 from paramserver.worker.errors import Gone, InvalidArgument
 from paramserver.worker.pull.blocks import ChecksumMismatch, put_block
 from paramserver.worker.pull.destination import HeldBlocks
-from paramserver.worker.pull.puller import Puller, Want
+from paramserver.worker.pull.puller import Puller, PullTarget
 
 log = logging.getLogger("paramserver")
 
@@ -212,9 +212,9 @@ class LocalStep:
         weights, slots = HeldBlocks(), [HeldBlocks() for _ in layout.spec.optimizer.slots]
         pull = self._copy.puller.pull
         try:
-            found = await pull(Want(version, current=True), weights, blocks)
+            found = await pull(PullTarget(version, current=True), weights, blocks)
             for part, slot in enumerate(slots, 1):
-                await pull(Want(version, part=part, current=True), slot, trained)
+                await pull(PullTarget(version, part=part, current=True), slot, trained)
         except Gone:
             return list(missing)
         left = [block for block in missing if block not in self._unverified]

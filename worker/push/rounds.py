@@ -19,8 +19,8 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.codecs import Codec, Values
 from paramserver.numerics.gradient_codecs import payload_bytes
 from paramserver.wire.frames import Hello, PushKind
-from paramserver.wire.protos import View
-from paramserver.worker.cluster.catalogue import Standing
+from paramserver.wire.protos import RankView
+from paramserver.worker.cluster.catalogue import RoundStatus
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import (
@@ -29,7 +29,7 @@ from paramserver.worker.errors import (
     ParameterServerError,
     RankTaken,
 )
-from paramserver.worker.pull.puller import Want
+from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.round_buffers import NO_BUFFERS, Buffers
@@ -49,7 +49,7 @@ UNEVEN_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Finished:
+class RoundOutcome:
     """`step`: of the weights. `counted`: this member was on the roster."""
 
     step: int
@@ -63,7 +63,7 @@ class MemberEngine(Engine):
 
     _changed: asyncio.Event
     """The roster that this member contributes under may not be in effect any more."""
-    _standing: Standing | None = None
+    _standing: RoundStatus | None = None
     _pushed: tuple[int, int] = -1, 0
     """(round, place) of what was pushed last. A call that ended too early did not learn what became of it; the next one
     does."""
@@ -111,7 +111,7 @@ class MemberEngine(Engine):
         stay there, the version that all have: the others keep it."""
         patience_s = UNEVEN_S + self.model.spec.grace_ms / 1000
         while True:
-            got = await self._puller.pull(Want(None, least, consistency), tensors.flat)
+            got = await self._puller.pull(PullTarget(None, least, consistency), tensors.flat)
             versions = [one.version for one in got.values()]
             newest, lowest = max(versions), min(versions)
             try:
@@ -119,10 +119,10 @@ class MemberEngine(Engine):
                     behind = [block for block, one in got.items() if one.version < newest]
                     try:
                         async with asyncio.timeout(patience_s):
-                            await self._puller.pull(Want(newest), tensors.flat, behind)
+                            await self._puller.pull(PullTarget(newest), tensors.flat, behind)
                     except TimeoutError:
                         newest = lowest
-                        await self._puller.pull(Want(newest), tensors.flat)
+                        await self._puller.pull(PullTarget(newest), tensors.flat)
             except Gone:
                 continue  # training has moved on
             self.step = self._seen = tensors.version = newest
@@ -139,7 +139,7 @@ class MemberEngine(Engine):
         tensors: Tensors,
         patience_s: float = math.inf,
         buffers: Buffers = NO_BUFFERS,
-    ) -> Finished:
+    ) -> RoundOutcome:
         """Contribute to the round of this member's weights. Returns when it has the weights of a later one. One that is
         late waits so long to go in step with the others, and then goes on with the newest weights. Weight 0
         takes part in the round without counting in it (E8 excluded-members)."""
@@ -155,7 +155,7 @@ class MemberEngine(Engine):
                 except _Displaced:
                     await self.pull_newest(tensors, step)
                     members = await self._members_of_round(step, max(0, before))
-                    return Finished(self.step, self._counted(step, members), members)
+                    return RoundOutcome(self.step, self._counted(step, members), members)
                 view = standing.view
                 if before < 0:
                     # An earlier roster may be of the same round, and this call may come several rounds later.
@@ -166,7 +166,7 @@ class MemberEngine(Engine):
                         after = None
                     self._pushed = step, place
                     if await self._push(step, kind, gradient, tensors, view, weight, buffers):
-                        return Finished(self.step, weight > 0, members_of(view))
+                        return RoundOutcome(self.step, weight > 0, members_of(view))
                 elif view.weights and view.first_step >= step:
                     # Late. It stands by, because the round may need it if members are lost, and until it can go in
                     # step with the others.
@@ -180,7 +180,7 @@ class MemberEngine(Engine):
                         after.result()
                         members = await self._members_of_round(step, before)
                         # It may have counted all the same, and been slow to hear of it.
-                        return Finished(self.step, self._counted(step, members), members)
+                        return RoundOutcome(self.step, self._counted(step, members), members)
         except BaseException:
             self.step = step  # the caller never saw later weights: made again, the contribution is for the same round
             raise
@@ -198,7 +198,7 @@ class MemberEngine(Engine):
         had = [one.members for one in rounds if one.round == round_ and one.blocks != ()]
         return {one.member: one.weight for members in had for one in members if one.weight}
 
-    async def _say_ready(self, step: int, weight: int, place: int) -> Standing:
+    async def _say_ready(self, step: int, weight: int, place: int) -> RoundStatus:
         while True:
             lease = self._held()
             if lease.rank != place:
@@ -209,7 +209,7 @@ class MemberEngine(Engine):
             except LeaseGone:
                 await self._take_place_again(epoch)
 
-    async def _ready(self, step: int, weight: int, lease: RankLease) -> Standing:
+    async def _ready(self, step: int, weight: int, lease: RankLease) -> RoundStatus:
         return await self._catalogue.ready(
             self.model,
             rank=lease.rank,
@@ -229,7 +229,7 @@ class MemberEngine(Engine):
             for block in range(layout.blocks)
         )
 
-    def _on(self, view: View) -> bool:
+    def _on(self, view: RankView) -> bool:
         lease = self._held()
         return view.lease_epochs[lease.rank] == lease.lease_epoch
 
@@ -239,7 +239,7 @@ class MemberEngine(Engine):
         kind: PushKind,
         gradient: Values | None,
         tensors: Tensors,
-        view: View,
+        view: RankView,
         weight: int,
         buffers: Buffers,
     ) -> bool:
@@ -275,7 +275,7 @@ class MemberEngine(Engine):
             if not flight.done.done():
                 self._flight = None
 
-    async def _keep_saying(self, step: int, weight: int, view: View) -> None:
+    async def _keep_saying(self, step: int, weight: int, view: RankView) -> None:
         """A member that is not heard of is taken off the roster. One that cannot reach a group's leader says no more,
         so that the others need not wait for it."""
         every_s, cut_off_s = min(SAY_S_MAX, max(0.1, self.model.spec.grace_ms / 4000)), 0.0
@@ -327,6 +327,6 @@ class _Displaced(Exception):
     the list of rounds names members by their places, and says whose steps a round was made of (E7 listed-rounds)."""
 
 
-def members_of(view: View) -> dict[int, int]:
+def members_of(view: RankView) -> dict[int, int]:
     """Who is on a roster, with their weights."""
     return {rank: weight for rank, weight in enumerate(view.weights) if weight}

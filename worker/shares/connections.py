@@ -15,8 +15,8 @@ from paramserver.model.layout import Layout
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import spec_from_proto, spec_to_proto, view_from_proto
 from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.group import Group
-from paramserver.worker.cluster.catalogue import Description, Shard
+from paramserver.worker.api.group import WorkerGroup
+from paramserver.worker.cluster.catalogue import Description, ShardLocation
 from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.shares.share import Share
 
@@ -26,7 +26,7 @@ CONNECT_S = 10.0
 
 
 class Connections:
-    def __init__(self, group: Group, servers: object) -> None:
+    def __init__(self, group: WorkerGroup, servers: object) -> None:
         """`servers`: the group's client in the first process. The others use it only if the script passed a client."""
         self.group = group
         self._client, self._owned = servers if isinstance(servers, Client) else None, False
@@ -51,7 +51,7 @@ class Connections:
             connected = self.group.collect(lambda: self.group.index in new and self._connect())
             self._reachable |= {index: connected[index] for index in new}
         owners = [index for index in wanted if self._reachable[index]]
-        share = Share(Layout(spec), [Shard(*one) for one in shards], owners, self.group.index)
+        share = Share(Layout(spec), [ShardLocation(*one) for one in shards], owners, self.group.index)
         view = view_from_proto(pb.View())
         return share, Description(spec=spec, shards=share.shards, view=view, ranks=(), **found)
 

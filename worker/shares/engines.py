@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from paramserver.model.layout import Layout
-from paramserver.model.plan import Plan
+from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.types import GradientCodec
@@ -105,7 +105,7 @@ class SharedControl(StepControl):
     """The norm of a clipped step needs the sums of all blocks (S16 one-norm). Each process reports what the leaders of
     its blocks have sent, and handles the reports of the others as if it had received those frames itself."""
 
-    def __init__(self, layout: Layout, plan: Plan, blocks: int, wake: Callable[[], None]) -> None:
+    def __init__(self, layout: Layout, plan: StepPlan, blocks: int, wake: Callable[[], None]) -> None:
         """`blocks`: how many this process has. `wake` is called when it begins to wait for the other processes."""
         super().__init__(layout, plan)
         self._own_blocks, self._wake = blocks, wake

@@ -23,14 +23,14 @@ from paramserver.worker.api.model import Model
 from paramserver.worker.api.model_rounds import WAITS_SHARE
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
-from paramserver.worker.pull.puller import Want
+from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.round_buffers import INTEGER_MAX, NO_BUFFERS, Buffers
 from paramserver.worker.push.rounds import UNEVEN_S, MemberEngine
 from paramserver.worker.shares.checks import Checks
 from paramserver.worker.shares.connections import Connections
 from paramserver.worker.shares.rank import SharedRank
-from paramserver.worker.shares.steps import Received
+from paramserver.worker.shares.steps import ShareTarget
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import LINEARIZABLE
 
@@ -81,7 +81,7 @@ class SharedRounds(SharedRank):
 
     def _new_target(self) -> Any:
         self.weights = self.share.new()
-        return Received(self.share.addressed(self.weights))
+        return ShareTarget(self.share.addressed(self.weights))
 
     def pull_newest(self, timeout: float | None) -> None:
         target = self._new_target()
@@ -98,7 +98,7 @@ class SharedRounds(SharedRank):
         version, what = max(versions), f"pull of {self._name!r}"
 
         async def arrives(_: Budget) -> bool:
-            want = Want(min_version=version, newer_than=STEP_MAX - 1)
+            want = PullTarget(min_version=version, newer_than=STEP_MAX - 1)
             try:
                 async with asyncio.timeout(UNEVEN_S + self.share.layout.spec.grace_ms / 1000):
                     await self.engine._puller.pull(want, np.empty(0, FLOAT))
@@ -109,7 +109,7 @@ class SharedRounds(SharedRank):
         async def pull(_: Budget) -> bool:
             try:
                 if self.engine.step != version:
-                    await self.engine._puller.pull(Want(version), self.share.addressed(self.weights))
+                    await self.engine._puller.pull(PullTarget(version), self.share.addressed(self.weights))
             except Gone:
                 return False
             return True

@@ -13,11 +13,11 @@ import numpy as np
 
 from paramserver.model.layout import Layout
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.cluster.catalogue import Shard
+from paramserver.worker.cluster.catalogue import ShardLocation
 
 
 class Share:
-    def __init__(self, layout: Layout, shards: Sequence[Shard], owners: Sequence[int], index: int) -> None:
+    def __init__(self, layout: Layout, shards: Sequence[ShardLocation], owners: Sequence[int], index: int) -> None:
         """`owners`: the processes that take the shards in turn. `index`: this process."""
         self.layout, self.owners = layout, owners[: len(shards)]
         self.shards = tuple(shard for at, shard in enumerate(shards) if owners[at % len(owners)] == index)

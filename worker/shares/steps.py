@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from paramserver.common.checksum import crc32c
-from paramserver.model.plan import Plan, encode_plan
+from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
 from paramserver.worker.api.model import Model, components, steps_of
-from paramserver.worker.pull.puller import Puller, Want
+from paramserver.worker.pull.puller import Puller, PullTarget
 from paramserver.worker.push.control import NO_CHECKSUM, Selection
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.shares.checks import Checks
@@ -28,7 +28,7 @@ from paramserver.worker.types.param_groups import Hyperparameters, plan_of
 
 
 @dataclass(slots=True)
-class Received:
+class ShareTarget:
     """A `Target` for the weights of one share."""
 
     flat: Any
@@ -46,7 +46,7 @@ class SharedSteps(SharedRank):
         """The caller writes the gradients and the buffers here before `push`."""
         self.weights = self.share.new()
         """Pulls and steps write here."""
-        self._received = Received(self.share.addressed(self.weights))
+        self._received = ShareTarget(self.share.addressed(self.weights))
         self._checksums: dict[int, int] = {}
         """Of the blocks in `weights` that were kept in the last step."""
         self._pulled_apart: set[int] = set()
@@ -88,7 +88,7 @@ class SharedSteps(SharedRank):
             client, model = self._connections.client, self.engine.model
             parts: dict[str, Any] = {"network": client._network, "cluster": client._cluster, "routes": client._routes}
             puller = Puller(model=lambda: model, layout=self.share.layout, **parts)
-            await puller.pull(Want(version), self.share.addressed(values))
+            await puller.pull(PullTarget(version), self.share.addressed(values))
 
         self._run(work, timeout, self._what("pull"))
         return values
@@ -134,7 +134,7 @@ class SharedSteps(SharedRank):
         values = self._checks.judged(self.gradient, step) if names and not skip else None
         kind = PushKind.GRADIENT if values is not None else PushKind.SKIP if names or skip else PushKind.EMPTY
         self._control = control = SharedControl(
-            layout, Plan(max_grad_norm=max_grad_norm), len(share.blocks), self._news.set
+            layout, StepPlan(max_grad_norm=max_grad_norm), len(share.blocks), self._news.set
         )
         control.plan = encoded
         self._checksums = {block: self._checksum(block) for block in resting if block in share.blocks}

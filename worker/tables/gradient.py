@@ -15,7 +15,7 @@ from paramserver.common.listing import listed
 from paramserver.model.plan import FOLLOWS
 from paramserver.model.spec import ModelSpec, NonFinite, rate_problems
 from paramserver.numerics.tables import keys
-from paramserver.numerics.tables.batches import Batch, summed
+from paramserver.numerics.tables.batches import RowGradients, summed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat, float32
 from paramserver.wire.table_frames import STEP_BYTES_MAX, Batches, cut, first_non_finite, pack
@@ -26,7 +26,7 @@ from paramserver.worker.tables.arrays import check_names, pair_of
 from paramserver.worker.tables.recent_keys import distinct_again
 
 Rows: TypeAlias = Mapping[str, Any]
-"""By table: a pair of keys and their gradients, or a `Batch` in which repeated keys are already summed."""
+"""By table: a pair of keys and their gradients, or a `RowGradients` in which repeated keys are already summed."""
 Payloads: TypeAlias = Sequence[tuple[memoryview, int]]
 """The frames of one part, each with its CRC32C."""
 
@@ -94,8 +94,8 @@ def summed_rows(spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int)
     return RowGradient(batches)
 
 
-def _batch(table: TableSpec, given: object) -> Batch:
-    if isinstance(given, Batch):
+def _batch(table: TableSpec, given: object) -> RowGradients:
+    if isinstance(given, RowGradients):
         if given.gradients.shape != (len(given), table.dim) or (given.counts is not None) != table.counted:
             raise InvalidArgument(f"table {table.name!r}: the summed rows are those of another table")
         return given

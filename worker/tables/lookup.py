@@ -22,11 +22,11 @@ from paramserver.numerics.types import FLOAT, Flat
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, pack_keys
-from paramserver.worker.cluster.catalogue import Shard
+from paramserver.worker.cluster.catalogue import ShardLocation
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import Gone, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
-from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, Want, _Order, _Silent
+from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, PullTarget, _Order, _Silent
 
 LANE_BYTES = 128 << 10
 """A response of this size is faster on a data connection (lane) than over gRPC."""
@@ -35,7 +35,7 @@ REQUESTS_MAX = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class LookupResult:
     """`rows`: for each table of the model, one row per hash."""
 
     rows: Sequence[Flat]
@@ -62,17 +62,17 @@ class RowReader(Puller):
     _seen = 0
     """The highest version that a read of the newest rows has returned. Later ones do not go back."""
 
-    async def read(self, hashes: Sequence[Hashes], want: Want) -> Found:
+    async def read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
         """`hashes`: ascending, for each table of the model. The call has no time limit: the caller cancels it."""
         tables = self._model().spec.tables
         rows = [np.empty((len(keys), table.dim), FLOAT) for table, keys in zip(tables, hashes, strict=True)]
         requests = list(self._requests(hashes, rows)) or [_Request(0, list(hashes))]
         if want.version is not None:
             await self._ask(requests, want)
-            return Found(rows, want.version, 0)
+            return LookupResult(rows, want.version, 0)
         if self._model().spec.mode.asynchronous:  # the parts share no version
             await self._ask(requests, want)
-            return Found(rows, min(one.version for one in requests), max(one.age_ms for one in requests))
+            return LookupResult(rows, min(one.version for one in requests), max(one.age_ms for one in requests))
         least = max(self._seen, want.min_version)
         while True:
             # Parts differ by at most one step, so those that are ahead usually still have the lowest version.
@@ -80,9 +80,9 @@ class RowReader(Puller):
                 await self._ask(requests, replace(want, min_version=least))
                 lowest, age_ms = min(one.version for one in requests), max(one.age_ms for one in requests)
                 least = max(least, *(one.version - 1 for one in requests))
-                await self._ask([one for one in requests if one.version > lowest], Want(lowest))
+                await self._ask([one for one in requests if one.version > lowest], PullTarget(lowest))
                 self._seen = max(self._seen, lowest)
-                return Found(rows, lowest, age_ms)
+                return LookupResult(rows, lowest, age_ms)
 
     def _requests(self, hashes: Sequence[Hashes], rows: Sequence[Flat]) -> Iterator[_Request]:
         model = self._model()
@@ -103,7 +103,7 @@ class RowReader(Puller):
             if request.keys:
                 yield request
 
-    async def _ask(self, requests: Sequence[_Request], want: Want) -> None:
+    async def _ask(self, requests: Sequence[_Request], want: PullTarget) -> None:
         waiting = iter(requests)
 
         async def ask_in_turn() -> None:
@@ -114,7 +114,9 @@ class RowReader(Puller):
 
         await all_of(ask_in_turn() for _ in requests[:REQUESTS_MAX])
 
-    async def _attempt(self, address: str, shard: Shard, missing: set[int], order: _Order, silence_s: float) -> None:
+    async def _attempt(
+        self, address: str, shard: ShardLocation, missing: set[int], order: _Order, silence_s: float
+    ) -> None:
         """Ask one replica. Every attempt overwrites all of the request's rows, so they never mix two versions."""
         request, want = cast(_Request, order.target), order.want
         frames = self._network.pull(address, self._message(shard, request, want), ATTEMPT_TIMEOUT_S)
@@ -130,14 +132,14 @@ class RowReader(Puller):
                         raise _Silent(f"{address} sent nothing for {silence_s:.2g} s") from None
                     if frame is None:
                         raise Refusal(Reason.NOT_READY, f"{address} ended the lookup early")
-                    _check(frame, want if version is None else Want(version), left)
+                    _check(frame, want if version is None else PullTarget(version), left)
                     _copy(memoryview(frame.payload), targets)
                     left, version, request.age_ms = left - len(frame.payload), frame.version, frame.age_ms
         finally:
             self._replicas.count_arrived(address, request.size)
         request.version = version
 
-    def _message(self, shard: Shard, request: _Request, want: Want) -> pb.LookupRequest:
+    def _message(self, shard: ShardLocation, request: _Request, want: PullTarget) -> pb.LookupRequest:
         model = self._model()
         message = pb.LookupRequest(
             cluster=self._cluster.identity,
@@ -159,7 +161,7 @@ class RowReader(Puller):
         return message
 
 
-def _check(frame: BlockFrame, want: Want, left: int) -> None:
+def _check(frame: BlockFrame, want: PullTarget, left: int) -> None:
     if not want.fits(frame.version) or len(frame.payload) > left:
         received = f"{len(frame.payload)} bytes of rows at version {frame.version}"
         raise ProtocolError(f"a server sent {received}", f"expected at most {left} bytes for {want}")

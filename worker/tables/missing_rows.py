@@ -16,7 +16,7 @@ from paramserver.numerics.tables.keys import HASH, Hashes, hashed, initial_rows,
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.concurrency.user_threads import apart
 from paramserver.worker.errors import FailedPrecondition
-from paramserver.worker.pull.puller import Want
+from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.tables.arrays import pair_of
 from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.tables.lookup import RowReader
@@ -29,7 +29,7 @@ log = logging.getLogger("paramserver")
 
 async def check_rows_loaded(spec: ModelSpec, rows: InitialRows, reader: RowReader) -> None:
     """Raise FailedPrecondition if rows are missing from a model that has had no step, and log a warning after that."""
-    model, tables, read = spec.name, spec.tables, partial(reader.read, want=Want(consistency=LINEARIZABLE))
+    model, tables, read = spec.name, spec.tables, partial(reader.read, want=PullTarget(consistency=LINEARIZABLE))
     nothing = [np.empty(0, HASH)] * len(tables)
     trained = (await read(nothing)).version > 0
     for position, table in enumerate(tables):

@@ -16,15 +16,15 @@ from typing import Any, cast
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net.lanes import VERSION as LANE
-from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.batches import RowGradients
 from paramserver.numerics.tables.pages import Page
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame
 from paramserver.wire.table_frames import pack_keys
-from paramserver.worker.cluster.catalogue import Shard
+from paramserver.worker.cluster.catalogue import ShardLocation
 from paramserver.worker.errors import Gone, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
-from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, Want, _Order, _Silent
+from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, PullTarget, _Order, _Silent
 
 GONE_RETRIES, GONE_RETRY_S = 20, 0.5
 """The reachable replicas may not have applied the pin yet, or may have been restored from a later snapshot."""
@@ -66,7 +66,7 @@ class PageReader(Puller):
     async def part_versions(self) -> list[int]:
         """The current version of each part, confirmed by a majority."""
         model = self._model()
-        keys = pack_keys([Batch.empty(table).hashes for table in model.spec.tables])
+        keys = pack_keys([RowGradients.empty(table).hashes for table in model.spec.tables])
         options = {"min_version": 0, "linearizable": True, "keys": keys}
         return [(await self._ask(part, **options)).version for part in range(model.parts)]
 
@@ -98,7 +98,7 @@ class PageReader(Puller):
                 **options,
             )
         )
-        await self._piece(shard, {block}, _Order(Want(), cast(Any, exchange), {}))
+        await self._piece(shard, {block}, _Order(PullTarget(), cast(Any, exchange), {}))
         self.problems.pop(shard.group, None)
         assert exchange.response is not None
         return exchange.response
@@ -112,7 +112,9 @@ class PageReader(Puller):
     def _last(self) -> dict[int, str]:
         return {}
 
-    async def _attempt(self, address: str, shard: Shard, missing: set[int], order: _Order, silence_s: float) -> None:
+    async def _attempt(
+        self, address: str, shard: ShardLocation, missing: set[int], order: _Order, silence_s: float
+    ) -> None:
         exchange, request = cast(_Exchange, order.target), pb.LookupRequest()
         request.CopyFrom(exchange.request)
         silence_s = max(silence_s, SILENCE_S)

@@ -253,7 +253,7 @@ class LanePushStream:
 
 
 async def opened(
-    address: str, offer: lanes.Offer, shut: ShutLanes, certificates: Certificates | None
+    address: str, offer: lanes.LaneOffer, shut: ShutLanes, certificates: Certificates | None
 ) -> lanes.Lane | None:
     """The lane that the server at this address offers. None: the way there is shut, which `shut` then knows."""
     host = address.rpartition(":")[0].strip("[]")

@@ -146,7 +146,7 @@ class PullLanes:
                 if lane is not None:
                     self._give(address, lane, well=not used)
 
-    async def _opened(self, address: str, offer: lanes.Offer) -> PullLane | None:
+    async def _opened(self, address: str, offer: lanes.LaneOffer) -> PullLane | None:
         lane = await opened(address, offer, self._shut, self._certificates)
         return None if lane is None else PullLane(lane, offer.key)
 

@@ -8,7 +8,7 @@ from numbers import Real
 from typing import Any, TypeAlias
 
 from paramserver.common.listing import listed
-from paramserver.model.plan import Plan
+from paramserver.model.plan import StepPlan
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.errors import InvalidArgument
@@ -79,7 +79,7 @@ def overridden(optimizer: OptimizerSpec, values: Mapping[str, Any] | OptimizerSp
     return optimizer.of(numbers)
 
 
-def plan_of(spec: ModelSpec, base: Plan, hyperparameters: Hyperparameters | None) -> Plan:
+def plan_of(spec: ModelSpec, base: StepPlan, hyperparameters: Hyperparameters | None) -> StepPlan:
     """The plan of one step. Raises InvalidArgument, which names each hyperparameter that is not valid."""
     if base.max_grad_norm is not None and spec.mode.asynchronous:
         raise InvalidArgument(

@@ -23,7 +23,7 @@ from paramserver.consensus.core.interface import (
     VoteResponse,
 )
 from paramserver.consensus.core.paxos.ballot import next_ballot, rank
-from paramserver.consensus.core.paxos.recovery import Recovery
+from paramserver.consensus.core.paxos.recovery import LogRecovery
 from paramserver.consensus.core.quorum import has_quorum
 from paramserver.consensus.core.replica.commit import Commit
 from paramserver.consensus.core.replica.durability import Durability
@@ -49,7 +49,7 @@ class Proposer(Election):
         super().__init__(state, durability, random, on_role, leadership_confirmed, may_lead)
         self._commit = commit
         self._promises: dict[ReplicaId, Promise] = {}
-        self._recovery: Recovery | None = None
+        self._recovery: LogRecovery | None = None
         self._failed_donors: set[ReplicaId] = set()
         """Acceptors that stalled or restarted as donors in this ballot."""
         self._prepared_ms = 0
@@ -184,7 +184,7 @@ class Proposer(Election):
             self._recover_from(donor)
 
     def _recover_from(self, donor: Promise) -> None:
-        self._recovery = Recovery(self._state, self._durability, self._commit, donor)
+        self._recovery = LogRecovery(self._state, self._durability, self._commit, donor)
         self._recovery.send_due()
 
     def _recovered(self) -> bool:
@@ -223,7 +223,7 @@ class Proposer(Election):
             self._recovery.matched(self._commit.index)
             self._log_changed(self._recovery)
 
-    def _log_changed(self, recovery: Recovery) -> None:
+    def _log_changed(self, recovery: LogRecovery) -> None:
         if rank(self._state.log) >= rank(recovery.promise):
             self._recovery = None
         self._decide()

@@ -13,7 +13,7 @@ from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.core.replica.state import ReplicaState
 
 
-class Recovery:
+class LogRecovery:
     __slots__ = (
         "_commit",
         "_durability",

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import Entry, GroupId
 from paramserver.consensus.storage.interface import GroupAppend
-from paramserver.consensus.storage.wal.batches import Plan, plan_batch
+from paramserver.consensus.storage.wal.batches import PendingBatch, plan_batch
 from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, Record
 from paramserver.consensus.storage.wal.tables import NO_MARKS, Mark, encode_creation, encode_hard_state, encode_meta
 
@@ -44,7 +44,7 @@ def entry_record(kind: Kind, group: GroupId, entry: Entry) -> Record:
     return Record(kind, group, entry.term, entry.index, entry.kind, entry.payload, entry.crc)
 
 
-def split(records: Sequence[Record], bytes_max: int) -> Iterator[Plan]:
+def split(records: Sequence[Record], bytes_max: int) -> Iterator[PendingBatch]:
     """Cut into batches of at most `bytes_max` bytes of records, or of one record that is larger."""
     part: list[Record] = []
     size = 0
@@ -58,6 +58,6 @@ def split(records: Sequence[Record], bytes_max: int) -> Iterator[Plan]:
     yield plan_batch(part)
 
 
-def plan_head(head: Record, copies: Sequence[Record] = ()) -> Plan:
+def plan_head(head: Record, copies: Sequence[Record] = ()) -> PendingBatch:
     """The first batch of a segment. It holds the table twice, so that damage in one place does not lose it."""
     return plan_batch([head, *copies, head])

@@ -57,7 +57,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class PendingBatch:
     """Records that will be one batch, and its length in bytes, padding included."""
 
     records: tuple[Record, ...]
@@ -66,7 +66,7 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class VerifiedBatch:
     """A batch of which every byte is right. `end` is where the next one starts."""
 
     number: int
@@ -117,15 +117,15 @@ def payload_offsets(records: Sequence[Record], offset: int) -> Iterator[int]:
         at += len(record.payload)
 
 
-def plan_batch(records: Sequence[Record]) -> Plan:
+def plan_batch(records: Sequence[Record]) -> PendingBatch:
     lengths = [len(record.payload) for record in records]
     rows = rows_of(records, lengths, HEADER_BYTES + BATCH_BODY.size)
     body = HEADER_BYTES * len(lengths) + sum(lengths)
     framing = HEADER_BYTES + BATCH_BODY.size + HEADER_BYTES + INDEX_BODY.size + ROW.size * len(rows)
-    return Plan(tuple(records), rows, aligned(body + framing))
+    return PendingBatch(tuple(records), rows, aligned(body + framing))
 
 
-def encode_batch(plan: Plan, *, segment: int, offset: int, batch: int, durable: int) -> list[Payload]:
+def encode_batch(plan: PendingBatch, *, segment: int, offset: int, batch: int, durable: int) -> list[Payload]:
     """The buffers of one gathered write. Raises `InvariantViolated` when a payload does not match the CRC that came
     with it: the CRC is checked here, and never computed anew (W1 verifiable-records)."""
     body = sum(HEADER_BYTES + len(record.payload) for record in plan.records)
@@ -171,7 +171,7 @@ def check_record(record: Record) -> None:
         )
 
 
-def read_batch(data: bytes, offset: int, segment: int, expected: int | None) -> Batch:
+def read_batch(data: bytes, offset: int, segment: int, expected: int | None) -> VerifiedBatch:
     """The whole batch at `offset` of the segment's bytes, number `expected` (None: any). Raises `BadBatch`."""
     opening, body = read_body(data, offset, segment, Kind.BATCH)
     durable, length, index_at, count, _ = BATCH_BODY.unpack(body)
@@ -193,7 +193,7 @@ def read_batch(data: bytes, offset: int, segment: int, expected: int | None) -> 
     end = offset + aligned(length)
     if index.end != offset + length or data[index.end : end] != bytes(end - index.end):
         raise BadBatch(f"batch {opening.batch} does not end at its padding")
-    return Batch(opening.batch, durable, offset, end, tuple(headers))
+    return VerifiedBatch(opening.batch, durable, offset, end, tuple(headers))
 
 
 def read_body(data: bytes, offset: int, segment: int, kind: Kind) -> tuple[Header, memoryview]:

@@ -24,7 +24,7 @@ _first = attrgetter("first")
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class EntryRun:
     """Entries [first, last] of one term in one segment. `size_bytes`: what they take in the log, roughly if some were
     superseded."""
 
@@ -34,10 +34,10 @@ class Run:
     segment: int
     size_bytes: int = 0
 
-    def cut(self, first: int, last: int) -> Run:
+    def cut(self, first: int, last: int) -> EntryRun:
         """The part [first, last] of it."""
         share = (last - first + 1) / (self.last - self.first + 1)
-        return Run(first, last, self.term, self.segment, round(self.size_bytes * share))
+        return EntryRun(first, last, self.term, self.segment, round(self.size_bytes * share))
 
 
 @dataclass(slots=True)
@@ -50,7 +50,7 @@ class LiveLog:
     durable_snapshot_index: int = 0
     marks: Mark = NO_MARKS
     create: Creation | None = None
-    runs: list[Run] = field(default_factory=list)
+    runs: list[EntryRun] = field(default_factory=list)
     offsets: array[int] = field(default_factory=lambda: array("Q"))
     """Offset of each live entry's payload in its segment."""
 
@@ -96,9 +96,9 @@ class LiveLog:
     def _extend(self, first: int, last: int, term: int, segment: int, size_bytes: int) -> None:
         run = self.runs[-1] if self.runs else None
         if run is not None and (run.last + 1, run.term, run.segment) == (first, term, segment):
-            self.runs[-1] = Run(run.first, last, term, segment, run.size_bytes + size_bytes)
+            self.runs[-1] = EntryRun(run.first, last, term, segment, run.size_bytes + size_bytes)
         else:
-            self.runs.append(Run(first, last, term, segment, size_bytes))
+            self.runs.append(EntryRun(first, last, term, segment, size_bytes))
 
     def lies_in(self, index: int, term: int, segment: int) -> bool:
         """Whether that entry is live, and in that segment."""

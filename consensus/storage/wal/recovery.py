@@ -18,8 +18,8 @@ from paramserver.consensus.storage.interface import FileSystem, Identity
 from paramserver.consensus.storage.wal.batches import (
     BATCH_BODY,
     BadBatch,
-    Batch,
     Evidence,
+    VerifiedBatch,
     find_batch,
     gather_evidence,
     read_batch,
@@ -33,7 +33,7 @@ from paramserver.consensus.storage.wal.records import (
     payload_of,
 )
 from paramserver.consensus.storage.wal.replay import REPLACE, GroupReplay, Position
-from paramserver.consensus.storage.wal.salvage import Lost, salvage_batch
+from paramserver.consensus.storage.wal.salvage import LostRange, salvage_batch
 from paramserver.consensus.storage.wal.segments import OpenSegment, segment_numbers, segment_path
 from paramserver.consensus.storage.wal.tables import (
     Head,
@@ -141,7 +141,7 @@ class Reader:
         the files don't tell, because a spare file may be used after one with a higher number."""
         for found in sorted(heads, key=lambda head: head.batch, reverse=True):
             data = self._load(found.number)
-            whole = isinstance(self._next(data, 0, found.number, found.batch), Batch)
+            whole = isinstance(self._next(data, 0, found.number, found.batch), VerifiedBatch)
             # If the first batch is incomplete and was not durable, it was torn, and the segment was never in use.
             if whole or gather_evidence(data, 0, found.number).durable >= found.batch:
                 return replace(found, data=data)
@@ -227,7 +227,7 @@ class Reader:
         offset, expected, last, durable = 0, first, first, 0
         while expected:
             batch = self._next(data, offset, number, expected)
-            if isinstance(batch, Batch):
+            if isinstance(batch, VerifiedBatch):
                 durable = max(durable, batch.durable)
                 self._replay(data, batch.headers)
                 offset, last, expected = batch.end, expected, expected + 1
@@ -248,7 +248,7 @@ class Reader:
         self._out.next_batch = max(self._out.next_batch, last + 1)
         self._out.segments.append(SegmentRow(number, offset, first, last, min(durable, last)))
 
-    def _next(self, data: bytes, offset: int, number: int, expected: int) -> Batch | str:
+    def _next(self, data: bytes, offset: int, number: int, expected: int) -> VerifiedBatch | str:
         try:
             return read_batch(data, offset, number, expected)
         except BadBatch as error:
@@ -286,9 +286,9 @@ class Reader:
                 found.apply_unknown_loss(self._lost_at)
         return found
 
-    def _replay(self, data: bytes, items: tuple[Header, ...] | tuple[Header | Lost, ...]) -> None:
+    def _replay(self, data: bytes, items: tuple[Header, ...] | tuple[Header | LostRange, ...]) -> None:
         for item in items:
-            if isinstance(item, Lost):
+            if isinstance(item, LostRange):
                 if item.kind is Kind.TOMBSTONE:
                     self._deleted(item.group, item.first)
                 elif item.kind is not Kind.HEAD:

@@ -20,7 +20,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import EntryKind, GroupId, HardState, SnapshotMeta
 from paramserver.consensus.storage.interface import Creation
 from paramserver.consensus.storage.wal.records import Header, Kind
-from paramserver.consensus.storage.wal.salvage import Lost
+from paramserver.consensus.storage.wal.salvage import LostRange
 from paramserver.consensus.storage.wal.tables import NO_MARKS, GroupRow, Mark
 
 REPLACE = "its replica must be replaced (paramserver node replace, or paramserver group move)"
@@ -130,7 +130,7 @@ class GroupReplay:
                 self.uncertain = ""
         self.last = max(self.last, meta.index)
 
-    def apply_loss(self, lost: Lost) -> None:
+    def apply_loss(self, lost: LostRange) -> None:
         """A durable record of this group can't be read, but the index of its batch tells which one it was."""
         where = f"segment {lost.segment} offset {lost.offset}"
         if lost.kind is Kind.HARD_STATE:

@@ -35,7 +35,7 @@ READ_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class RewriteCandidate:
     """A segment, and the entries that were live in it when it was chosen: (group, index, offset of the payload)."""
 
     segment: int
@@ -43,7 +43,7 @@ class Wanted:
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class LiveRecords:
     segment: int
     entries: tuple[tuple[GroupId, Entry], ...]
 
@@ -57,8 +57,8 @@ class SegmentRewriter:
         self._held_max = held_max
         self._segment_bytes = segment_bytes
         self._lock = threading.Lock()
-        self._wanted: Wanted | None = None
-        self._gathered: Gathered | None = None
+        self._wanted: RewriteCandidate | None = None
+        self._gathered: LiveRecords | None = None
         self._left_alone: set[int] = set()
 
     @property
@@ -91,7 +91,7 @@ class SegmentRewriter:
         row = min(candidates, key=lambda row: live_bytes[row.number], default=None)
         if row is not None and live_bytes[row.number] <= self._segment_bytes // share:
             with self._lock:
-                self._wanted = Wanted(row.number, tuple(_live_in(row.number, groups)))
+                self._wanted = RewriteCandidate(row.number, tuple(_live_in(row.number, groups)))
 
     def gather(self) -> None:
         """Read the live entries of the chosen segment, if there is one."""
@@ -102,19 +102,19 @@ class SegmentRewriter:
         with self._lock:
             self._wanted, self._gathered = None, gathered
 
-    def _read(self, wanted: Wanted) -> Gathered | None:
+    def _read(self, wanted: RewriteCandidate) -> LiveRecords | None:
         """Read the live entries and a little around them, because most of the segment is not live."""
         try:
             file = self._filesystem.open(segment_path(self._directory, wanted.segment))
             try:
-                return Gathered(wanted.segment, tuple(_entries_of(file, wanted)))
+                return LiveRecords(wanted.segment, tuple(_entries_of(file, wanted)))
             finally:
                 file.close()
         except (OSError, _Unverified):
             self._left_alone.add(wanted.segment)
             return None
 
-    def take(self) -> Gathered | None:
+    def take(self) -> LiveRecords | None:
         """The entries that were read, to be written again; each is returned once."""
         with self._lock:
             gathered, self._gathered = self._gathered, None
@@ -131,7 +131,7 @@ def _live_in(segment: int, groups: Mapping[GroupId, LiveLog]) -> Iterable[tuple[
                     yield group.group, index, place[1]
 
 
-def _entries_of(file: File, wanted: Wanted) -> Iterator[tuple[GroupId, Entry]]:
+def _entries_of(file: File, wanted: RewriteCandidate) -> Iterator[tuple[GroupId, Entry]]:
     """The entries in the order of their offsets. Raises `_Unverified`."""
     segment, base, data = wanted.segment, 0, b""
     for group, index, offset in sorted(wanted.entries, key=lambda entry: entry[2]):

@@ -26,7 +26,7 @@ from paramserver.consensus.storage.wal.records import (
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
+class LostRange:
     """Records [first, last] of a group that were durable and are damaged now."""
 
     group: int
@@ -43,7 +43,7 @@ class Lost:
 class Salvage:
     """A damaged batch's records in their order, and where the next batch starts (bytes)."""
 
-    items: tuple[Header | Lost, ...]
+    items: tuple[Header | LostRange, ...]
     end: int
 
 
@@ -87,32 +87,32 @@ def _index(data: bytes, offset: int, segment: int, batch: int, index_at: int) ->
     return None
 
 
-def _walk(data: bytes, segment: int, batch: int, row: Row) -> list[Header | Lost]:
+def _walk(data: bytes, segment: int, batch: int, row: Row) -> list[Header | LostRange]:
     """The records of one row. After a bad header the next records can't be found, so the rest of the row counts as
     lost."""
-    items: list[Header | Lost] = []
+    items: list[Header | LostRange] = []
     at = row.offset
     for index in range(row.first, row.last + 1):
         header = decode_header(data, at, segment)
         if header is None or header.batch != batch or header.index != index:
-            items.append(Lost(row.group, row.kind, row.detail, index, row.last, row.term, segment, at))
+            items.append(LostRange(row.group, row.kind, row.detail, index, row.last, row.term, segment, at))
             break
         good = payload_of(data, header) is not None
-        lost = Lost(row.group, row.kind, row.detail, index, index, header.term, segment, at)
+        lost = LostRange(row.group, row.kind, row.detail, index, index, header.term, segment, at)
         items.append(header if good else lost)
         at = header.end
     return items
 
 
 def _without_index(data: bytes, offset: int, segment: int, batch: int, length: int, count: int) -> Salvage | None:
-    items: list[Header | Lost] = []
+    items: list[Header | LostRange] = []
     at = offset + HEADER_BYTES + BATCH_BODY.size
     for _ in range(count):
         header = decode_header(data, at, segment)
         if header is None or header.batch != batch:
             return None
         good = payload_of(data, header) is not None
-        lost = Lost(header.group, header.kind, header.detail, header.index, header.index, header.term, segment, at)
+        lost = LostRange(header.group, header.kind, header.detail, header.index, header.index, header.term, segment, at)
         items.append(header if good else lost)
         at = header.end
     return Salvage(tuple(items), offset + aligned(length))

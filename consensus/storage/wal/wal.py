@@ -31,7 +31,7 @@ from paramserver.consensus.storage.interface import FileSystem, GroupAppend, Ide
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.patience import patient
 from paramserver.consensus.storage.wal.append import entry_record, plan_head, records_of, split
-from paramserver.consensus.storage.wal.batches import Plan, encode_batch, payload_offsets, plan_batch
+from paramserver.consensus.storage.wal.batches import PendingBatch, encode_batch, payload_offsets, plan_batch
 from paramserver.consensus.storage.wal.entry_reader import EntryReader, Place
 from paramserver.consensus.storage.wal.live_entries import LiveLog
 from paramserver.consensus.storage.wal.opening import entries_to_open, live_log
@@ -68,7 +68,7 @@ class _Active:
 class _Encoded:
     """The next batch of the active segment, until it is written."""
 
-    plan: Plan
+    plan: PendingBatch
     buffers: list[Payload]
 
 
@@ -105,7 +105,7 @@ class Wal:
         self._room = 0
         """Bytes left for commands in the active segment."""
         self._encoded: _Encoded | None = None
-        self._queued: deque[Plan | Prepared] = deque()
+        self._queued: deque[PendingBatch | Prepared] = deque()
         """The batches and changes of segment that follow `_encoded`."""
         self._blocked = False
         """`_encoded` found no space. The tables of the groups are ahead of the disk until it is written."""
@@ -290,7 +290,7 @@ class Wal:
 
     # --- writing -------------------------------------------------------------------------------------------------
 
-    def _write(self, plans: list[Plan], *, urgent: bool) -> None:
+    def _write(self, plans: list[PendingBatch], *, urgent: bool) -> None:
         active = self._usable()
         places = self._acquire(active, plans, urgent=urgent)
         for plan, prepared in zip(plans, places, strict=True):
@@ -317,7 +317,7 @@ class Wal:
         for group, below_index in releases.items():
             self.release(group, below_index)
 
-    def _acquire(self, active: _Active, plans: list[Plan], *, urgent: bool) -> list[Prepared | None]:
+    def _acquire(self, active: _Active, plans: list[PendingBatch], *, urgent: bool) -> list[Prepared | None]:
         """The new segment for each batch that needs one. All are taken before the first byte is written, so that
         nothing is written if there is no space."""
         room = active.prepared.capacity - active.end if urgent or not active.prepared.reserve else 0
@@ -342,7 +342,7 @@ class Wal:
             room = prepared.capacity - head - plan.length
         return places
 
-    def _head_bytes_max(self, plans: list[Plan]) -> int:
+    def _head_bytes_max(self, plans: list[PendingBatch]) -> int:
         """The most bytes that the head of a segment begun between these batches may take, with framing and padding."""
         now = plan_head(self._head_record()).length
         records = [record for plan in plans for record in plan.records]
@@ -365,12 +365,12 @@ class Wal:
         self._retire_due = True
         self._append(plan_head(self._head_record()))
 
-    def _append(self, plan: Plan) -> None:
+    def _append(self, plan: PendingBatch) -> None:
         """Write one batch to the end of the active segment."""
         with self._placing:
             self._append_placing(plan)
 
-    def _append_placing(self, plan: Plan) -> None:
+    def _append_placing(self, plan: PendingBatch) -> None:
         active = self._usable()
         prepared = active.prepared
         try:
@@ -419,7 +419,7 @@ class Wal:
         self._written += 1
         self._covered = self._durable
 
-    def _track_all(self, plan: Plan, segment: int, offset: int) -> list[Record] | None:
+    def _track_all(self, plan: PendingBatch, segment: int, offset: int) -> list[Record] | None:
         """Apply the records of a batch to the tables of their groups. Returns new records if one of them must be
         changed before it is written."""
         noted: list[Record] | None = None
@@ -618,5 +618,5 @@ class Wal:
             raise StorageFailed(f"{what} in {self._directory}: {error}") from error
 
 
-def _only_copies(plan: Plan) -> bool:
+def _only_copies(plan: PendingBatch) -> bool:
     return all(row.kind is Kind.COPY for row in plan.rows)

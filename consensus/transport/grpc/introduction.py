@@ -38,7 +38,7 @@ DURABILITY_MAX = 32
 _log = logging.getLogger(__name__)
 
 
-class Folder(Protocol):
+class DirectoryIdentity(Protocol):
     """`paramserver.consensus.storage.identity.NodeIdentity` by shape."""
 
     @property
@@ -89,7 +89,7 @@ class Introductions:
 
     def __init__(
         self,
-        folder: Folder,
+        folder: DirectoryIdentity,
         *,
         incarnation: int,
         members: Mapping[NodeId, str],

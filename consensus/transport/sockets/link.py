@@ -140,7 +140,7 @@ class FrameLink:
         raise problem
 
     async def _open(self, connection: socket.socket) -> None:
-        hello = wire.Hello(self._channel, self._origin, self._node, self._uuid())
+        hello = wire.PeerHello(self._channel, self._origin, self._node, self._uuid())
         await asyncio.get_running_loop().sock_sendall(connection, wire.encode_hello(hello))
         head = await _exactly(connection, wire.VERDICT_BYTES)
         refusal = wire.decode_verdict(head, await _exactly(connection, wire.verdict_text_bytes(head)))

@@ -115,9 +115,9 @@ class FrameListener:
         """Connections whose two ends do not trust each other yet. Oldest first."""
         self.receiver: Receiver | None = None
         self._socket: socket.socket | None = None
-        self._unknown: dict[Connection, None] = {}
+        self._unknown: dict[InboundConnection, None] = {}
         """Oldest first."""
-        self._peers: dict[tuple[NodeId, Channel], Connection] = {}
+        self._peers: dict[tuple[NodeId, Channel], InboundConnection] = {}
         self._handle: asyncio.TimerHandle | None = None
 
     def listen(self, address: str) -> int:
@@ -175,9 +175,9 @@ class FrameListener:
             self.dropped["connection_not_secured"] += 1
             RESERVE.refill()
             return
-        self._unknown[Connection(self, secured)] = None
+        self._unknown[InboundConnection(self, secured)] = None
 
-    def identified(self, hello: wire.Hello, connection: Connection) -> None:
+    def identified(self, hello: wire.PeerHello, connection: InboundConnection) -> None:
         """The connection belongs to that peer. An earlier one of the same channel is closed."""
         self._unknown.pop(connection, None)
         earlier = self._peers.get((hello.origin.node, hello.channel))
@@ -186,25 +186,25 @@ class FrameListener:
         self._peers[hello.origin.node, hello.channel] = connection
         self._tell(hello, opened=True)
 
-    def closed(self, hello: wire.Hello | None, connection: Connection) -> None:
+    def closed(self, hello: wire.PeerHello | None, connection: InboundConnection) -> None:
         self._unknown.pop(connection, None)
         if hello is not None:
             del self._peers[hello.origin.node, hello.channel]
             self._tell(hello, opened=False)
 
-    def _tell(self, hello: wire.Hello, *, opened: bool) -> None:
+    def _tell(self, hello: wire.PeerHello, *, opened: bool) -> None:
         if hello.channel is Channel.CONTROL:
             self.incoming.control_connection(hello.origin.node, incarnation=hello.origin.incarnation, opened=opened)
 
 
-class Connection:
+class InboundConnection:
     """One received connection."""
 
     def __init__(self, listener: FrameListener, connection: socket.socket) -> None:
         self._listener = listener
         self._socket = connection
         self._loop = asyncio.get_running_loop()
-        self._hello: wire.Hello | None = None
+        self._hello: wire.PeerHello | None = None
         self._begun = b""
         """What has come of its hello."""
         self._frames = Frames(bytes_max=listener.options.message_bytes_max)
@@ -308,7 +308,7 @@ class Connection:
         if len(self._begun) == wire.HELLO_BYTES:
             self._handle_hello(wire.decode_hello(self._begun))
 
-    def _handle_hello(self, hello: wire.Hello) -> None:
+    def _handle_hello(self, hello: wire.PeerHello) -> None:
         listener = self._listener
         problem = listener.introductions.refusal_of_sender(hello.origin) or self._not_me(hello)
         if problem:
@@ -356,7 +356,7 @@ class Connection:
             _log.error("receiving from node %s", self._hello and self._hello.origin.node, exc_info=error)
         self.close()
 
-    def _not_me(self, hello: wire.Hello) -> str:
+    def _not_me(self, hello: wire.PeerHello) -> str:
         node, uuid = self._listener.node, self._listener.introductions.uuid
         if (hello.to_node, hello.to_uuid) == (node, uuid):
             return ""

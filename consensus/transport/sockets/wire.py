@@ -43,7 +43,7 @@ class Origin:
 
 
 @dataclass(frozen=True, slots=True)
-class Hello:
+class PeerHello:
     """The first message on a connection: who opens it, for which channel, and which node it expects at the other
     end."""
 
@@ -73,7 +73,7 @@ class Prefix:
 # --- opening --------------------------------------------------------------------------------------------------------
 
 
-def encode_hello(hello: Hello) -> bytes:
+def encode_hello(hello: PeerHello) -> bytes:
     origin = hello.origin
     data = _HELLO.pack(
         _HELLO_MAGIC,
@@ -89,7 +89,7 @@ def encode_hello(hello: Hello) -> bytes:
     return data + _CRC.pack(crc32c(data))
 
 
-def decode_hello(data: bytes) -> Hello:
+def decode_hello(data: bytes) -> PeerHello:
     """Raises `BadFrame`, which names the field and what was expected."""
     magic, version, channel, cluster, node, uuid, incarnation, to_node, to_uuid = _HELLO.unpack_from(data)
     if magic != _HELLO_MAGIC:
@@ -100,7 +100,9 @@ def decode_hello(data: bytes) -> Hello:
         raise BadFrame("hello: its CRC does not match")
     if channel not in (Channel.CONTROL, Channel.BULK):
         raise BadFrame(f"hello: channel {channel}, expected {Channel.CONTROL} or {Channel.BULK}")
-    return Hello(Channel(channel), Origin(cluster, node, uuid, number("incarnation", incarnation)), to_node, to_uuid)
+    return PeerHello(
+        Channel(channel), Origin(cluster, node, uuid, number("incarnation", incarnation)), to_node, to_uuid
+    )
 
 
 def encode_verdict(refusal: str) -> bytes:

@@ -77,10 +77,10 @@ def main() -> NoReturn:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     logging.disable(logging.WARNING)
     from paramserver.cli.launcher import watchdog
-    from paramserver.cli.launcher.rendezvous import Rendezvous, Settings
+    from paramserver.cli.launcher.rendezvous import JobSettings, Rendezvous
 
     given = json.loads(sys.argv[1])
-    watchdog_s, settings = given.pop("watchdog_s"), Settings(**given)
+    watchdog_s, settings = given.pop("watchdog_s"), JobSettings(**given)
     orders: SimpleQueue[tuple[bool, float]] = SimpleQueue()
     _in_background(lambda: orders.put(json.loads(sys.stdin.readline() or "[false, 0]")))
     if settings.colocated and settings.node_rank < len(settings.servers):

@@ -19,7 +19,7 @@ from paramserver.cli import codes
 from paramserver.cli.codes import CommandError
 from paramserver.cli.launcher.children import RESTARTS_MAX, shielded
 from paramserver.cli.launcher.job import TICK_S, Job
-from paramserver.cli.launcher.machines import Place
+from paramserver.cli.launcher.machines import MachineRole
 from paramserver.cli.launcher.plan import JobPlan, launch_id
 from paramserver.cli.launcher.workers import READ_BYTES, how_it_ended
 from paramserver.processes.child import tied
@@ -29,7 +29,7 @@ RELEASE_S = 3.0
 
 
 class AgentLink:
-    def __init__(self, plan: JobPlan, place: Place, watchdog_s: float | None, say: Callable[[str], None]) -> None:
+    def __init__(self, plan: JobPlan, place: MachineRole, watchdog_s: float | None, say: Callable[[str], None]) -> None:
         self._say, self._place = say, place
         group = " --process-group" * (plan.master_port is not None)
         self._settings = {

@@ -16,7 +16,7 @@ from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.launcher.children import Servers, shielded
 from paramserver.cli.launcher.job import Job
-from paramserver.cli.launcher.machines import Place
+from paramserver.cli.launcher.machines import MachineRole
 from paramserver.cli.launcher.servers import STATE_FILE
 from paramserver.processes.child import Child
 from paramserver.server.catalogue.bootstrap import GROWTH_SERVERS
@@ -35,7 +35,12 @@ class HostServer:
     """
 
     def __init__(
-        self, directory: Path, place: Place, stack: ExitStack, say: Callable[[str], None], words: Sequence[str] = ()
+        self,
+        directory: Path,
+        place: MachineRole,
+        stack: ExitStack,
+        say: Callable[[str], None],
+        words: Sequence[str] = (),
     ) -> None:
         self.endpoints = ",".join(place.hosts)
         self._place, self._say, self._directory = place, say, directory.absolute()

@@ -39,7 +39,7 @@ STACK_S = 2.0
 _PR_SET_CHILD_SUBREAPER = 36
 
 
-class Service(Protocol):
+class ChildService(Protocol):
     """Other children of the launcher, such as servers."""
 
     def pids(self) -> set[int]: ...
@@ -52,7 +52,11 @@ class Job:
     """Runs once, on the main thread. `say` is called with a line for each event."""
 
     def __init__(
-        self, plan: JobPlan, outputs: Sequence[BinaryIO], say: Callable[[str], None], services: Sequence[Service] = ()
+        self,
+        plan: JobPlan,
+        outputs: Sequence[BinaryIO],
+        say: Callable[[str], None],
+        services: Sequence[ChildService] = (),
     ) -> None:
         self.code: int | None = None
         """The exit code, once the job is stopping."""

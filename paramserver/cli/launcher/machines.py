@@ -49,7 +49,7 @@ FLAGS = tuple(flag._replace(section="several machines") for flag in (
 ))  # fmt: skip
 
 
-class Place(NamedTuple):
+class MachineRole(NamedTuple):
     nodes: int
     node_rank: int
     workers: int
@@ -60,7 +60,7 @@ class Place(NamedTuple):
     secret: bytes | None = None
 
 
-def read(values: flags.Values, problems: list[str]) -> Place:
+def read(values: flags.Values, problems: list[str]) -> MachineRole:
     """Adds what is wrong to `problems`. The secret is removed from the environment, so workers do not inherit it."""
     hosts, environment = values["hosts"] or (), os.environ
     workers = values["workers"] if "workers" in values.given else values["nproc_per_node"] or 1
@@ -90,7 +90,7 @@ def read(values: flags.Values, problems: list[str]) -> Place:
         problems.append("--no-tls conflicts with --secret-file")
     secret = _secret(values["secret_file"], problems) if hosts and not values["no_tls"] else None
     environment.pop(SECRET, None)
-    return Place(nodes, node_rank or 0, workers, values["rdzv_id"], values["join_timeout"], hosts, secret)
+    return MachineRole(nodes, node_rank or 0, workers, values["rdzv_id"], values["join_timeout"], hosts, secret)
 
 
 def _given(values: flags.Values, flag: str) -> bool:

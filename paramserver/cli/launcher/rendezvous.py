@@ -42,7 +42,7 @@ _TLS_PROBLEM = re.compile(r"\bCA\b|certificate|handshake")
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class JobSettings:
     servers: list[str]
     colocated: bool
     """The first launchers run the servers."""
@@ -69,7 +69,7 @@ class Holder:
 
 
 class Rendezvous:
-    def __init__(self, settings: Settings, say: Callable[[str], None]) -> None:
+    def __init__(self, settings: JobSettings, say: Callable[[str], None]) -> None:
         self._settings, self._say = settings, say
         self._started_s = time.monotonic()
         self._client: Client

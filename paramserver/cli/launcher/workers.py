@@ -34,7 +34,7 @@ _ENDS = re.compile(rb"\r\n|\n|\r(?=.)", re.DOTALL)
 """A carriage return at the very end does not count yet, because its newline may follow."""
 
 
-class Lines:
+class LineForwarder:
     def __init__(self, prefix: bytes, out: BinaryIO) -> None:
         self._prefix = prefix
         self._out = out
@@ -136,14 +136,14 @@ class Worker:
         self.asked_to_stop = self.killed = False
         self.warned_s: float | None = None
         """When a preemption warning was last forwarded."""
-        self.pipes: dict[int, Lines] = {}
+        self.pipes: dict[int, LineForwarder] = {}
         with contextlib.ExitStack() as stack:
             streams = []
             for output in outputs:
                 if log is None:
                     read, write = os.pipe()
                     os.set_blocking(read, False)
-                    self.pipes[read] = Lines(f"[{rank}] ".encode(), output)
+                    self.pipes[read] = LineForwarder(f"[{rank}] ".encode(), output)
                 else:
                     write = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
                 stack.callback(os.close, write)

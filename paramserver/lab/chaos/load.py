@@ -16,7 +16,7 @@ from pathlib import Path
 from paramserver.lab.chaos import counting
 from paramserver.lab.chaos.lines import LineTail
 from paramserver.lab.chaos.observed import Digests, ErrorSeen, Observed, Read, Refusal, Worker
-from paramserver.lab.chaos.plan import Plan
+from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.cluster import Cluster, WorkerOptions, record_file
 from paramserver.processes.child import Child
 from paramserver.processes.errors import ProcessError
@@ -45,7 +45,7 @@ class Load:
     """`seed`: of the digits."""
 
     cluster: Cluster
-    plan: Plan
+    plan: FaultPlan
     seed: int
     ranks: list[_Rank] = field(default_factory=list)
     reader: Child | None = None

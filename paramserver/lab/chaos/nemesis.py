@@ -19,7 +19,7 @@ from paramserver.lab.chaos.growth import Sampler
 from paramserver.lab.chaos.kinds import During, Need
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
 from paramserver.lab.chaos.observed import Observed
-from paramserver.lab.chaos.plan import Plan
+from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.replicas import Replicas
 from paramserver.lab.chaos.result import Growth
 from paramserver.lab.chaos.scene import Scene
@@ -65,7 +65,7 @@ class StageRun:
 
 
 def run_stage(
-    plan: Plan,
+    plan: FaultPlan,
     stage: StagePlan,
     faults: Iterable[Planned],
     *,
@@ -110,7 +110,7 @@ def run_stage(
 
 class _Nemesis:
     def __init__(
-        self, plan: Plan, cluster: Cluster, load: Load, run: StageRun, told: Callable[[Struck, StageRun], None]
+        self, plan: FaultPlan, cluster: Cluster, load: Load, run: StageRun, told: Callable[[Struck, StageRun], None]
     ) -> None:
         self._plan, self._cluster, self._load, self._run, self._told = plan, cluster, load, run, told
         self._replicas = Replicas(cluster, load)

@@ -22,7 +22,7 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class FaultPlan:
     """`baseline_s`: load at the beginning of each stage, before the first fault. `digits_ranks`: workers of the digits.
     Paces in ms: of the digits, of counting, of reads, of reads at each node. `links`: network faults' proxies in every
     stage (None: where they are needed)."""

@@ -24,7 +24,7 @@ from typing import Any
 
 from paramserver.common.textfiles import TextFileError, read_text, typeset
 from paramserver.lab.chaos.faults import all_kinds
-from paramserver.lab.chaos.plan import VERSION, Entry, Plan, Range
+from paramserver.lab.chaos.plan import VERSION, Entry, FaultPlan, Range
 
 FILE_BYTES_MAX = 16 << 20
 INJECTED_MAX = 100_000
@@ -54,7 +54,7 @@ class PlanError(ValueError):
         self.problems = list(problems)
 
 
-def load(path: Path) -> Plan:
+def load(path: Path) -> FaultPlan:
     """JSON or TOML, by what is in it: names come in capitals, and with a second ending. Raises PlanError."""
     try:
         text = read_text(path, FILE_BYTES_MAX)
@@ -70,7 +70,7 @@ def load(path: Path) -> Plan:
     return parse(data, path.stem)
 
 
-def parse(data: Any, name: str = "plan") -> Plan:
+def parse(data: Any, name: str = "plan") -> FaultPlan:
     """Raises PlanError with everything that is wrong."""
     if not isinstance(data, dict):
         raise PlanError(["a plan is an object with version and faults"])
@@ -95,7 +95,7 @@ def parse(data: Any, name: str = "plan") -> Plan:
         problems.append(f"faults: more than {INJECTED_MAX} in all")
     if problems:
         raise PlanError(problems)
-    return Plan(faults=tuple(parsed), **fields)
+    return FaultPlan(faults=tuple(parsed), **fields)
 
 
 def _entry(data: Any, path: str, problems: list[str]) -> Entry | None:
@@ -198,7 +198,7 @@ def _did_you_mean(word: str, known: Any) -> str:
     return f"; did you mean {near[0]}?" if near else ""
 
 
-def narrowed(plan: Plan, kinds: Sequence[str], repetitions: int | None) -> Plan:
+def narrowed(plan: FaultPlan, kinds: Sequence[str], repetitions: int | None) -> FaultPlan:
     """Only those kinds, so many times each. Raises PlanError for a kind that there is not, in the plan or at all."""
     known = all_kinds()
     unknown = [f"{kind!r} is no kind of fault{_did_you_mean(kind, known)}" for kind in kinds if kind not in known]

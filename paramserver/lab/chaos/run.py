@@ -20,7 +20,7 @@ from paramserver.lab.chaos import counting, figures, reference, verdict
 from paramserver.lab.chaos.growth import unwatched
 from paramserver.lab.chaos.load import COUNTING, DIGITS, READS
 from paramserver.lab.chaos.nemesis import SERVER_FLAGS, StageRun, run_stage
-from paramserver.lab.chaos.plan import Plan
+from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.result import (
     BIN_MS,
     ChaosResult,
@@ -45,7 +45,7 @@ class ChaosOptions:
     when all is well. `environment`, `server_flags`: of the servers. `hosts`: one per node, for real network faults;
     this process must be on their switch (`Hosts.entered`). None: proxies emulate all network faults."""
 
-    plan: Plan
+    plan: FaultPlan
     seed: int
     command: str
     replay: str
@@ -152,7 +152,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     )
 
 
-def _endless(plan: Plan, seed: int, end_s: float) -> Iterator[Planned]:
+def _endless(plan: FaultPlan, seed: int, end_s: float) -> Iterator[Planned]:
     """Rounds of the plan, each drawn anew from the seed, until the time is up. Faults that end servers come together,
     in one round of a few, so that between them memory can be watched."""
     number = 0
@@ -167,7 +167,7 @@ def _endless(plan: Plan, seed: int, end_s: float) -> Iterator[Planned]:
         number += 1
 
 
-def _judge(run: StageRun, plan: Plan, seed: int, origin_s: float) -> tuple[tuple[FaultResult, ...], Stage]:
+def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[tuple[FaultResult, ...], Stage]:
     bits = reference.digests(seed, plan.digits_ranks, verdict.versions_wanted(run.seen))
     conditions = Conditions(stage=run.plan.name, origin_s=origin_s, margin=plan.margin, proxied=run.proxied)
     faults = verdict.judge(run.struck, run.seen, bits, conditions)
@@ -198,7 +198,7 @@ def _judge(run: StageRun, plan: Plan, seed: int, origin_s: float) -> tuple[tuple
     return faults, stage
 
 
-def _loads(plan: Plan, server_flags: Sequence[str]) -> dict[str, dict[str, object]]:
+def _loads(plan: FaultPlan, server_flags: Sequence[str]) -> dict[str, dict[str, object]]:
     return {
         DIGITS: {
             "ranks": plan.digits_ranks, "mode": "BSP", "model": "64-128-64-10 perceptron on handwritten digits, adam",

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from paramserver.lab.chaos.faults import all_kinds
 from paramserver.lab.chaos.kinds import Kind, Need
-from paramserver.lab.chaos.plan import Plan
+from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.scene import Draw
 
 
@@ -33,14 +33,14 @@ class StagePlan:
     faults: tuple[Planned, ...]
 
 
-def on_hosts(plan: Plan) -> set[str]:
+def on_hosts(plan: FaultPlan) -> set[str]:
     """The kinds of the plan that run on network namespaces where those are available. A cluster for all kinds together
     needs loopback, because servers accept injected faults only there."""
     kinds = all_kinds()
     return {entry.kind for entry in plan.faults if kinds[entry.kind].on_hosts and not (plan.together or plan.links)}
 
 
-def drawn(plan: Plan, seed: int, *, hosts: bool = False) -> tuple[StagePlan, ...]:
+def drawn(plan: FaultPlan, seed: int, *, hosts: bool = False) -> tuple[StagePlan, ...]:
     """Stages in order, those that need least first. Kinds that can't be run are left out. `hosts`: network namespaces
     are available."""
     kinds = all_kinds()
@@ -71,7 +71,7 @@ def drawn(plan: Plan, seed: int, *, hosts: bool = False) -> tuple[StagePlan, ...
     return tuple(found)
 
 
-def skipped(plan: Plan) -> dict[str, str]:
+def skipped(plan: FaultPlan) -> dict[str, str]:
     kinds = all_kinds()
     return {entry.kind: why for entry in plan.faults if (why := kinds[entry.kind].why_not)}
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from paramserver.lab.chaos.plan import Entry, Plan
+from paramserver.lab.chaos.plan import Entry, FaultPlan
 
 EVERY_KIND = (
     "kill_leader",
@@ -53,8 +53,8 @@ KILL_LEADERS = 50
 REPETITIONS = 17
 SLICE = ("kill_leader", "kill_worker", "pause_leader", "transfer_storm")
 
-SUITES: Mapping[str, Plan] = {
-    "slice": Plan(
+SUITES: Mapping[str, FaultPlan] = {
+    "slice": FaultPlan(
         name="slice",
         margin=3,
         rest_s=(0.3, 0.5),
@@ -62,14 +62,14 @@ SUITES: Mapping[str, Plan] = {
         hang_s=60.0,
         faults=tuple(Entry(kind=kind) for kind in SLICE),
     ),
-    "quick": Plan(
+    "quick": FaultPlan(
         name="quick",
         margin=4,
         rest_s=(0.4, 0.6),
         baseline_s=2.0,
         faults=tuple(Entry(kind=kind) for kind in EVERY_KIND),
     ),
-    "full": Plan(
+    "full": FaultPlan(
         name="full",
         margin=10,
         rest_s=(0.8, 1.5),
@@ -78,7 +78,7 @@ SUITES: Mapping[str, Plan] = {
             Entry(kind=kind, repetitions=KILL_LEADERS if kind == "kill_leader" else REPETITIONS) for kind in EVERY_KIND
         ),
     ),
-    "soak": Plan(
+    "soak": FaultPlan(
         name="soak",
         margin=5,
         rest_s=(0.8, 2.0),

@@ -75,14 +75,14 @@ class DemoOptions:
         return self.mode != "bsp"
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> KillSchedule:
         """Faults at multiples of a fifth of the run, so that more than a fifth lies before and after each."""
         fifth = self.steps // 5
-        return Plan(kill_leader=fifth + 2, restart_server=2 * fifth, kill_worker=3 * fifth + 2)
+        return KillSchedule(kill_leader=fifth + 2, restart_server=2 * fifth, kill_worker=3 * fifth + 2)
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class KillSchedule:
     """How many steps the slowest worker has completed when something is done."""
 
     kill_leader: int
@@ -196,7 +196,7 @@ def conclude(
     return DemoOutcome(judge(faulted, reference, requirements), faulted, reference, folder)
 
 
-def train(options: DemoOptions, plan: Plan | None, folder: Path, run: str, reporter: Reporter) -> RunResult:
+def train(options: DemoOptions, plan: KillSchedule | None, folder: Path, run: str, reporter: Reporter) -> RunResult:
     """One run of three servers and two workers; faults by `plan`."""
     reporter.begins(run, options.steps)
     with Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags)) as cluster:
@@ -213,7 +213,7 @@ def train(options: DemoOptions, plan: Plan | None, folder: Path, run: str, repor
         return result
 
 
-def _inject(watch: _Watch, plan: Plan) -> tuple[Fault, ...]:
+def _inject(watch: _Watch, plan: KillSchedule) -> tuple[Fault, ...]:
     cluster = watch.cluster
     watch.until_step(plan.kill_leader)
     group, leader = watch.data_leader()

@@ -32,7 +32,7 @@ from paramserver.wire.frames import PushKind
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
-from paramserver.worker.cluster.discovery import Watchers
+from paramserver.worker.cluster.discovery import WatchStreams
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.push.asynchronous import AsyncEngine
@@ -71,7 +71,7 @@ class CountingWorker(SimulatedWorker):
         return self._system.is_gone(self.rank) or (self.training and self.step >= self._system.goal(self.rank))
 
     async def _open_and_train(
-        self, network: Network, cluster: KnownCluster, routes: Routes, watchers: Watchers, catalogue: Catalogue
+        self, network: Network, cluster: KnownCluster, routes: Routes, watchers: WatchStreams, catalogue: Catalogue
     ) -> None:
         self._saver = Saver(network=network, cluster=cluster, routes=routes, catalogue=catalogue, replicas=None)
         await super()._open_and_train(network, cluster, routes, watchers, catalogue)

@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.reference import Training
-from paramserver.server.catalogue.state import Model, RateChange, RateStage
+from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 
 
 class Course:
-    def __init__(self, cluster: Cluster, model: Model, training: Training) -> None:
+    def __init__(self, cluster: Cluster, model: ModelRecord, training: Training) -> None:
         self.cluster = cluster
         self.model = model.model
         self.training = training
@@ -38,7 +38,7 @@ class Course:
         """Changes of the learning rate whose step is final, by number."""
         return self._settled
 
-    def decided(self, model: Model) -> None:
+    def decided(self, model: ModelRecord) -> None:
         """As group 0 has it now, on some replica."""
         for change in model.rates:
             if change.stage is RateStage.HOLDING:

@@ -15,12 +15,12 @@ from paramserver.consensus.core.interface import Entry
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.reference import Codecs, Training
 from paramserver.model.spec import Mode, ModelSpec
-from paramserver.server.catalogue.state import Round
+from paramserver.server.catalogue.state import RoundRecord
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Result, Updated, each
 from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.frames import PushKind
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 
 
 class WholeSteps(Training):
@@ -36,10 +36,10 @@ class ElasticSteps(WholeSteps):
     def __init__(self, seed: int, spec: ModelSpec, codecs: Codecs | None = None) -> None:
         super().__init__(seed, spec, codecs)
         self._members: dict[tuple[int, int], tuple[tuple[int, int], ...]] = {}
-        self._views: dict[int, View] = {}
+        self._views: dict[int, RankView] = {}
         """By number, as group 0 has decided them."""
 
-    def decided(self, view: View, rounds: Sequence[Round]) -> bool:
+    def decided(self, view: RankView, rounds: Sequence[RoundRecord]) -> bool:
         """Whether the roster of a round has ended before the round, and that was not seen before. `rounds`: as group 0
         lists them."""
         before, new = self._views.get(view.number - 1), view.number not in self._views
@@ -49,7 +49,7 @@ class ElasticSteps(WholeSteps):
         again = before is not None and bool(before.weights) and before.first_step == view.first_step
         return new and again
 
-    def _check_listed(self, one: Round, later: Round) -> None:
+    def _check_listed(self, one: RoundRecord, later: RoundRecord) -> None:
         """The list says of each block whose contributions it had (E7 listed-rounds)."""
         again = later.round == one.round
         had = (blocks_in(later.before) if again else set(range(self.layout.blocks))) - blocks_in(one.before)

@@ -26,11 +26,11 @@ from paramserver.lab.simulation.system import SystemLoad, run_load
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.locks.records import Locks
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.sessions import Answer
+from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.wire.locks import PARTY_BYTES
 from paramserver.worker.cluster.locks import Claim, Party
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 
 NAMES = ("a", "a", "a", "b")
 CONTENDERS, PARTIES = 4, 3
@@ -66,7 +66,7 @@ class LocksLoad(SystemLoad):
         machine, listener = super().machine(node, group)
         if isinstance(machine, CatalogueMachine):
 
-            def checked_apply(entry: Entry) -> Answer:
+            def checked_apply(entry: Entry) -> CommandResult:
                 answer = CatalogueMachine.apply(machine, entry)
                 self._applied(node, entry.index, machine.locks)
                 return answer
@@ -136,7 +136,7 @@ class LocksLoad(SystemLoad):
 class _Contender(SimulatedProcess[LocksLoad]):
     finished = False
 
-    async def work(self, to: Connection) -> None:
+    async def work(self, to: PublishingContext) -> None:
         load, grants = self.load, 0
         while grants < GRANTS_AFTER:
             await self.pause((1, 60))
@@ -178,7 +178,7 @@ class _Rank(SimulatedProcess[LocksLoad]):
         super().__init__(load, f"party {rank}")
         self._rank = rank
 
-    async def work(self, to: Connection) -> None:
+    async def work(self, to: PublishingContext) -> None:
         load = self.load
         step = max(0, load.arrived[self._rank] - self.random.choice((0, 0, 1, 2)))
         while load.last_step is None or step <= load.last_step:

@@ -19,7 +19,7 @@ from paramserver.lab.simulation.worker import REST_S, SimulatedWorker, without_t
 from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
-from paramserver.worker.cluster.discovery import Watchers
+from paramserver.worker.cluster.discovery import WatchStreams
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.errors import ResourceExhausted
 from paramserver.worker.push.initial_values import Initializer
@@ -44,7 +44,7 @@ class SimulatedMember(SimulatedWorker):
         network: Network,
         cluster: KnownCluster,
         routes: Routes,
-        watchers: Watchers,
+        watchers: WatchStreams,
         catalogue: Catalogue,
     ) -> None:
         training = self._system.training

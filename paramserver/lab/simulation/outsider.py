@@ -21,7 +21,7 @@ from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_o
 from paramserver.model.spec import ModelSpec
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
-from paramserver.worker.cluster.discovery import Node
+from paramserver.worker.cluster.discovery import NodeAddress
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
@@ -42,7 +42,7 @@ class SimulatedOutsider:
 
     def __init__(self, system: SystemLoad, nodes: Sequence[NodeId], spec: ModelSpec) -> None:
         self._system = system
-        self._nodes = {node: Node(node, address_of(node)) for node in nodes}
+        self._nodes = {node: NodeAddress(node, address_of(node)) for node in nodes}
         self._spec = replace(spec, name="stray")
         self._random = stream(system.cluster.seed, self.name)
         self._over = False

@@ -16,11 +16,11 @@ from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.system import SystemLoad
 from paramserver.worker.cluster.catalogue import Catalogue
-from paramserver.worker.cluster.discovery import Discovery, Watchers
+from paramserver.worker.cluster.discovery import Discovery, WatchStreams
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 
 T = TypeVar("T")
 Load = TypeVar("Load", bound=SystemLoad)
@@ -93,12 +93,12 @@ class SimulatedProcess(Generic[Load]):
         routes = Routes()
         cluster = await Discovery(network, [address_of(node) for node in self.load.cluster.nodes]).run(routes)
         known = ClusterNetwork(network, cluster)
-        Watchers(known, cluster, routes, self.name).start()
+        WatchStreams(known, cluster, routes, self.name).start()
         catalogue = Catalogue(known, cluster, routes, self._session, self.name)
-        await self.work(Connection(known, cluster, routes, catalogue, None, _without_threads))
+        await self.work(PublishingContext(known, cluster, routes, catalogue, None, _without_threads))
 
     @abstractmethod
-    async def work(self, to: Connection) -> None: ...
+    async def work(self, to: PublishingContext) -> None: ...
 
     async def pause(self, milliseconds: tuple[int, int]) -> None:
         await asyncio.sleep(between(self.random, milliseconds) * MS / 1_000_000)

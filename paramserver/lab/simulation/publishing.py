@@ -23,13 +23,13 @@ from paramserver.lab.simulation.process import SimulatedProcess
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTaken
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import packed
-from paramserver.worker.publish.publishing import Keep, Published, Publishing
-from paramserver.worker.publish.subscriber import NOTHING, Following, Weights
+from paramserver.worker.publish.publishing import Published, Publishing, Retention
+from paramserver.worker.publish.subscriber import NOTHING, VersionReader, Weights
 
 NAME = "published"
 PUBLISHERS, READERS = 2, 2
@@ -87,7 +87,7 @@ class PublishingLoad(SystemLoad):
     def waits_for(self) -> str:
         return super().waits_for() or "versions to be published and read"
 
-    def decided(self, model: Model) -> None:
+    def decided(self, model: ModelRecord) -> None:
         if model.spec.mode is not Mode.PUBLISHED:
             super().decided(model)
             return
@@ -104,7 +104,7 @@ class PublishingLoad(SystemLoad):
         self.cluster.trace.add("group 0", f"makes {head} the newest")
         self.check_decided(model, one.epoch == before[0])
 
-    def check_decided(self, model: Model, went_on: bool) -> None:
+    def check_decided(self, model: ModelRecord, went_on: bool) -> None:
         """The newest version of `model`. `went_on`: it was published, not gone back to."""
         one = model.published[-1]
         who, version = self.contents[one.digest.hex()]
@@ -149,10 +149,10 @@ class _Publisher(SimulatedClient):
         super().__init__(load, f"publisher {number}")
         self._made = 0
 
-    async def work(self, to: Connection) -> None:
+    async def work(self, to: PublishingContext) -> None:
         counts = self.load.cluster.counts
         while True:
-            publishing = Publishing(to, NAME, Keep(delta_from=0))
+            publishing = Publishing(to, NAME, Retention(delta_from=0))
             try:
                 await publishing.open()
                 self.load.sessions[to.catalogue._session_id] = self.name
@@ -207,8 +207,8 @@ class Reader(SimulatedClient):
         self.seen = NOTHING
         self._deltas = 0
 
-    async def work(self, to: Connection) -> None:
-        following = Following(to, NAME)
+    async def work(self, to: PublishingContext) -> None:
+        following = VersionReader(to, NAME)
         self._deltas = 0
         while True:
             await self.pause(PAUSE_MS)
@@ -233,7 +233,7 @@ class Reader(SimulatedClient):
         self.seen = one
         self.load.cluster.counts["versions read"] += 1
 
-    def _count_deltas(self, following: Following) -> None:
+    def _count_deltas(self, following: VersionReader) -> None:
         self.load.cluster.counts["versions read as deltas"] += following.deltas - self._deltas
         self._deltas = following.deltas
 

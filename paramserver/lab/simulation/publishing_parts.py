@@ -25,12 +25,12 @@ from paramserver.lab.simulation.publishing import (
 )
 from paramserver.lab.simulation.system import draw_system_case, run_load
 from paramserver.model.spec import NonFinite
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTaken
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import packed
 from paramserver.worker.publish.parts import PartPublishing
-from paramserver.worker.publish.publishing import Keep
+from paramserver.worker.publish.publishing import Retention
 from paramserver.worker.publish.subscriber import Weights
 
 PARTS = 2
@@ -49,7 +49,7 @@ class PartsLoad(PublishingLoad):
         self.parts = [_Part(self, at) for at in range(PARTS)]
         return self.parts
 
-    def check_decided(self, model: Model, went_on: bool) -> None:
+    def check_decided(self, model: ModelRecord, went_on: bool) -> None:
         """It is a list of parts: readers see what is in them."""
 
     def check_read(self, weights: Weights) -> None:
@@ -70,10 +70,10 @@ class _Part(SimulatedClient):
         """How many decisions."""
         self._version = 0
 
-    async def work(self, to: Connection) -> None:
+    async def work(self, to: PublishingContext) -> None:
         counts = self.load.cluster.counts
         while True:
-            publishing = PartPublishing(to, NAME, Keep(delta_from=0), self._number, PARTS)
+            publishing = PartPublishing(to, NAME, Retention(delta_from=0), self._number, PARTS)
             try:
                 await publishing.open()
                 self._version = self.load.heads[-1][1] if self.load.heads else 0

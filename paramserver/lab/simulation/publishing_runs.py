@@ -16,12 +16,12 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.lab.simulation.publishing import AGAIN_MS, NAME, TIMEOUT_S, PublishingLoad, SimulatedClient
 from paramserver.lab.simulation.system import draw_system_case, run_load
 from paramserver.model.spec import NonFinite
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.worker.errors import FailedPrecondition, NotFound, RankTaken
-from paramserver.worker.publish.connection import Connection
+from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import packed
 from paramserver.worker.publish.parts import PartPublishing
-from paramserver.worker.publish.publishing import Keep
+from paramserver.worker.publish.publishing import Retention
 from paramserver.worker.publish.subscriber import Weights
 
 PARTS = 2
@@ -36,7 +36,7 @@ class RunsLoad(PublishingLoad):
     def publishers(self) -> Sequence[SimulatedClient]:
         return [_Part(self, at) for at in range(PARTS)]
 
-    def check_decided(self, model: Model, went_on: bool) -> None:
+    def check_decided(self, model: ModelRecord, went_on: bool) -> None:
         """The version is a list of parts, whose contents readers check."""
 
     def check_read(self, weights: Weights) -> None:
@@ -61,9 +61,9 @@ class _Part(SimulatedClient):
             while self._runs.processes_alive:
                 SimulatedClient._die(self._runs.processes_alive.pop())
 
-    async def work(self, to: Connection) -> None:
+    async def work(self, to: PublishingContext) -> None:
         while True:
-            publishing = PartPublishing(to, NAME, Keep(delta_from=0), self._number, PARTS)
+            publishing = PartPublishing(to, NAME, Retention(delta_from=0), self._number, PARTS)
             try:
                 await publishing.open()
                 while True:

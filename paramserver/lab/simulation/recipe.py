@@ -23,10 +23,10 @@ from paramserver.lab.simulation.recipe_worker import RecipeWorker, Script
 from paramserver.lab.simulation.system import SystemLoad, run_load
 from paramserver.model.spec import Mode, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.shard.commands import UpdateBlock
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Result, Several, Updated
+from paramserver.server.shard.results import BlockResults, Result, Updated
 
 AMBUSH_PROBABILITY = 0.1
 
@@ -60,14 +60,14 @@ class RecipeLoad(SystemLoad):
     def _new_worker(self, rank: int) -> RecipeWorker:
         return RecipeWorker(self, rank, self._script)
 
-    def _run_of(self, model: Model) -> Recipe:
+    def _run_of(self, model: ModelRecord) -> Recipe:
         return self._recipe
 
     def begin(self, cluster: Cluster) -> None:
         self._recipe.counts = cluster.counts
         super().begin(cluster)
 
-    def decided(self, model: Model) -> None:
+    def decided(self, model: ModelRecord) -> None:
         super().decided(model)
         self._recipe.views[model.view.number] = model.view
 
@@ -88,7 +88,7 @@ class RecipeLoad(SystemLoad):
 
         def checked_apply(entry: Entry) -> Result:
             result = apply(entry)
-            self.cluster.counts["staged sums applied"] += isinstance(result, Several)
+            self.cluster.counts["staged sums applied"] += isinstance(result, BlockResults)
             digests = [values_digest(shard.values) for shard in machine.shards.values()]
             if self._values.setdefault((machine.group, entry.index), digests) != digests:
                 raise Violated(f"node {node}, group {machine.group}: other rank values after entry {entry.index}")

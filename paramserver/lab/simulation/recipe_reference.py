@@ -19,14 +19,14 @@ import numpy as np
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.reference import Array, Codecs, Training, rounded, tree_sum
-from paramserver.model.plan import Plan, decode_plan
+from paramserver.model.plan import StepPlan, decode_plan
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.norms import NO_NORM, SKIPPED
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.optimizers.adam import Adam
 from paramserver.numerics.optimizers.interface import State
 from paramserver.server.shard.commands import UpdateBlock
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class Attempt:
 class Recipe(Training):
     def __init__(self, seed: int, spec: ModelSpec, codecs: Codecs, *, clips: bool) -> None:
         super().__init__(seed, spec, codecs)
-        self.views: dict[int, View] = {}
+        self.views: dict[int, RankView] = {}
         self.attempts: defaultdict[tuple[int, int], list[Attempt]] = defaultdict(list)
         """By rank and step, oldest first."""
         self.norms: dict[int, float] = {}
@@ -62,10 +62,10 @@ class Recipe(Training):
         self._parts: dict[tuple[int, int], tuple[int, State]] = {}
         """By block and tensor: the number of updates, and the optimizer's state."""
 
-    def plan(self, step: int) -> Plan:
+    def plan(self, step: int) -> StepPlan:
         source = stream(self._seed, f"plan {step}")
         groups = tuple(_varied(group, source) for group in self.spec.param_groups)
-        return Plan(groups, source.choice((1.0, 30.0, 1000.0)) if self._clips else None, self.tracked)
+        return StepPlan(groups, source.choice((1.0, 30.0, 1000.0)) if self._clips else None, self.tracked)
 
     def at(self, version: int) -> Array:
         if not self.known(version):
@@ -114,7 +114,7 @@ class Recipe(Training):
         if step not in self.norms:
             self.norms[step] = self._norm(step, attempts) if self._clips else NO_NORM
 
-    def _summed(self, step: int, view: View) -> dict[int, Attempt]:
+    def _summed(self, step: int, view: RankView) -> dict[int, Attempt]:
         """By rank: the last attempt that began under the view's lease or an earlier one."""
         found = {}
         for rank, epoch in enumerate(view.lease_epochs):
@@ -125,7 +125,7 @@ class Recipe(Training):
                 found[rank] = attempts[-1]
         return found
 
-    def _update(self, step: int, block: int, attempts: dict[int, Attempt], plan: Plan) -> None:
+    def _update(self, step: int, block: int, attempts: dict[int, Attempt], plan: StepPlan) -> None:
         layout, updates = self.layout, self._updates[step]
         if not updates:
             self._weights.append(self.at(step).copy())
@@ -149,7 +149,7 @@ class Recipe(Training):
         else:
             self._train(step, block, attempts, plan)
 
-    def _train(self, step: int, block: int, attempts: dict[int, Attempt], plan: Plan) -> None:
+    def _train(self, step: int, block: int, attempts: dict[int, Attempt], plan: StepPlan) -> None:
         total, weights = rounded(self.spec.log_codec, self._total(attempts)), self._weights[step + 1]
         factor = max(1.0, (self.norms[step] + 1e-6) / plan.max_grad_norm) if plan.max_grad_norm else 1.0
         self.counts["blocks clipped" if factor > 1 else "blocks not clipped"] += 1

@@ -22,7 +22,7 @@ from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.recipe_reference import Attempt, Recipe
 from paramserver.lab.simulation.reference import Array
 from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S, SimulatedWorker
-from paramserver.model.plan import Plan
+from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import floats
 from paramserver.server.shard.rank_values import GATHER_STEPS_KEPT
@@ -178,7 +178,7 @@ class RecipeWorker(SimulatedWorker):
         return earlier[-1]
 
     def _begin(
-        self, engine: Engine, tensors: Tensors, step: int, plan: Plan, sent: Attempt, early: int | None
+        self, engine: Engine, tensors: Tensors, step: int, plan: StepPlan, sent: Attempt, early: int | None
     ) -> StepControl:
         """`early`: how many blocks are sent with a hold; None for a step that is submitted at once."""
         layout = engine.layout

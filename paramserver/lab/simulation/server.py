@@ -21,10 +21,10 @@ from paramserver.net.identity import ClusterIdentity, Metadata, checker
 from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.state import Model, Node
+from paramserver.server.catalogue.state import ModelRecord, NodeRecord
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.admin import Identity
-from paramserver.server.rpc.calls import Calls
+from paramserver.server.rpc.admin import ServerInfo
+from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.groups import Hosted
 from paramserver.server.rpc.unary_client import Answer, UnaryClient
 from paramserver.server.security.clock import ClusterClock
@@ -42,7 +42,7 @@ class Watched(CatalogueMachine):
         super().__init__(data_groups)
         self._system = system
 
-    def _put(self, model: Model) -> None:
+    def _put(self, model: ModelRecord) -> None:
         super()._put(model)
         self._system.decided(model)
 
@@ -207,7 +207,7 @@ class SimulatedServer:
         self.catalogue = Watched(tuple(group for group in layout if group != CATALOGUE_GROUP), system)
         counters = Counters()
         self._parts = Assembly(
-            identity=Identity(
+            identity=ServerInfo(
                 node=node,
                 address=address_of(node),
                 cluster=CLUSTER,
@@ -225,7 +225,7 @@ class SimulatedServer:
             peers=_Everybody(),
             folder=_Folder(uuid_of(node)),
             unary=SimulatedUnaryClient(caller, identity.metadata),
-            members=lambda: {peer: Node(peer, address, uuid_of(peer)) for peer, address in addresses.items()},
+            members=lambda: {peer: NodeRecord(peer, address, uuid_of(peer)) for peer, address in addresses.items()},
             now_ms=lambda: scheduler.now_us // MS,
             lease_ms=system.lease_ms,
             leader_options=system.leader_options,
@@ -237,7 +237,7 @@ class SimulatedServer:
             wall=ClusterClock(local=lambda: scheduler.now_us / 1e6),
         )
         self.shards = self._parts.shards
-        calls = Calls(counters, check=checker(lambda: identity, address_of(node)))
+        calls = MethodHandlers(counters, check=checker(lambda: identity, address_of(node)))
         self.service = Service(self.loop, self._parts.handlers(calls, calls))
 
     def begin(self) -> None:

@@ -41,7 +41,7 @@ from paramserver.model.spec import Mode
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import Move
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Updated
@@ -364,7 +364,7 @@ class SystemLoad:
         """A file of that version of that run is about to be loaded; False if it could be taken for another one."""
         return self._files.setdefault((step, rates), training) is training
 
-    def decided(self, model: Model) -> None:
+    def decided(self, model: ModelRecord) -> None:
         if model.pinned is not None:
             self._pinned.add((model.model, model.pinned.number, model.pinned.stage))
             if (model.model, model.pinned.number) not in self.highest_at_pin:
@@ -379,7 +379,7 @@ class SystemLoad:
             if course.training.decided(model.view, model.rounds):
                 self.cluster.counts["roster made again"] += 1
 
-    def _run_of(self, model: Model) -> Training:
+    def _run_of(self, model: ModelRecord) -> Training:
         if model.loaded is None:
             return self._steps(self._seed, self.training.spec, self.training.codecs)
         return self._files[model.loaded.step, model.loaded.rates].resumed(model.loaded.step)

@@ -24,11 +24,11 @@ from paramserver.wire.frames import PushKind
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition, Gone
-from paramserver.worker.pull.puller import Want
+from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine, StepInFlight
 from paramserver.worker.tables.gradient import Payloads, summed_rows
-from paramserver.worker.tables.lookup import Found, RowReader
+from paramserver.worker.tables.lookup import LookupResult, RowReader
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE
 from paramserver.worker.types.tensors import Tensors
@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 READ_S = 2.0
 
 
-async def checked_lookup(reader: RowReader, run: TableRun, source: random.Random, want: Want, who: str) -> Found:
+async def checked_lookup(
+    reader: RowReader, run: TableRun, source: random.Random, want: PullTarget, who: str
+) -> LookupResult:
     """Look up some keys of every table, and compare the rows with the reference run's."""
     hashes: list[Hashes] = [HASHES[source.randrange(3) :: source.randrange(1, 4)].copy() for _ in run.tables]
     found = await reader.read(hashes, want)
@@ -95,7 +97,7 @@ class TableWorker(SimulatedWorker):
         """A fixed rank can always read the version of its step, even if some parts are past it."""
         ahead = any(self._tables.version_of(part) > version for part in range(engine.model.parts))
         with contextlib.suppress(*([] if engine.model.spec.mode is Mode.FIXED else [Gone])):
-            await checked_lookup(engine.rows, self._tables, self._random, Want(version), self.name)
+            await checked_lookup(engine.rows, self._tables, self._random, PullTarget(version), self.name)
             self._system.cluster.counts["lookups of the version before"] += ahead
 
     async def _read_rows(self, engine: Engine, course: Course) -> None:
@@ -107,7 +109,7 @@ class TableWorker(SimulatedWorker):
             least = max(seen, course.steps if consistency is LINEARIZABLE else 0)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(READ_S):
-                    want = Want(consistency=consistency)
+                    want = PullTarget(consistency=consistency)
                     seen = (await checked_lookup(engine.rows, self._tables, source, want, self.name)).version
                 if seen < least:
                     raise Violated(f"{self.name}: a lookup gave version {seen} after version {least} was seen")
@@ -141,7 +143,7 @@ class TableChanger(SimulatedChanger):
         with contextlib.suppress(TimeoutError, Gone):  # the pin may have expired, or all replicas were restored
             async with asyncio.timeout(READ_S):
                 old = system.course(model.model).steps > pin.step + 1
-                await checked_lookup(reader, system.tables, self._random, Want(pin.step), self.name)
+                await checked_lookup(reader, system.tables, self._random, PullTarget(pin.step), self.name)
                 system.cluster.counts["lookups of an old pinned version"] += old
         with contextlib.suppress(FailedPrecondition):
             await catalogue.release_pin(model, pin.pin)

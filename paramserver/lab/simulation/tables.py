@@ -25,7 +25,7 @@ from paramserver.lab.simulation.table_run import TableRun, draw_tables
 from paramserver.model.spec import Mode
 from paramserver.numerics.types import float32
 from paramserver.server.shard.commands import ReviseTables, UpdateBlock
-from paramserver.server.shard.errors import SnapshotDamaged
+from paramserver.server.shard.errors import ShardSnapshotCorrupt
 from paramserver.server.shard.kinds import decode
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.results import Rejected, RejectReason, Result, Stored, Updated
@@ -107,7 +107,7 @@ class TableLoad(SystemLoad):
                 yield chunk
             try:
                 spare.restore(iter(written))
-            except SnapshotDamaged as error:
+            except ShardSnapshotCorrupt as error:
                 raise Violated(f"node {node} wrote a snapshot that cannot be restored: {error}") from None
             for shard in spare.shards.values():
                 if isinstance(shard, TableShard):

@@ -27,12 +27,12 @@ from paramserver.model.spec import Mode
 from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
-from paramserver.worker.cluster.discovery import Discovery, Watchers
+from paramserver.worker.cluster.discovery import Discovery, WatchStreams
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.errors import FailedPrecondition, NotFound
-from paramserver.worker.pull.replicas import Replicas
+from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.initial_values import Initializer
 from paramserver.worker.transport.network import Network
@@ -146,7 +146,7 @@ class SimulatedWorker:
         addresses = [address_of(node) for node in system.cluster.nodes]
         cluster = await Discovery(network, addresses).run(routes)
         network = ClusterNetwork(network, cluster)
-        watchers = Watchers(network, cluster, routes, self.name)
+        watchers = WatchStreams(network, cluster, routes, self.name)
         watchers.start()
         catalogue = Catalogue(network, cluster, routes, self._session, self.name)
         parts = (network, cluster, routes, watchers, catalogue)
@@ -165,7 +165,7 @@ class SimulatedWorker:
         network: Network,
         cluster: KnownCluster,
         routes: Routes,
-        watchers: Watchers,
+        watchers: WatchStreams,
         catalogue: Catalogue,
     ) -> None:
         system, training = self._system, self._system.training
@@ -203,12 +203,12 @@ class SimulatedWorker:
                 reading.cancel()
             await engine.close(release=False)
 
-    def _replicas(self) -> Replicas | None:
+    def _replicas(self) -> ReplicaChooser | None:
         """Some workers share a machine with a server."""
         source = stream(self._system.cluster.seed, f"host of {self.name}")
         if source.random() > 0.3:
             return None
-        replicas = Replicas(now_s=asyncio.get_running_loop().time)
+        replicas = ReplicaChooser(now_s=asyncio.get_running_loop().time)
         replicas.on_this_host = frozenset({address_of(source.choice(list(self._system.cluster.nodes)))})
         return replicas
 

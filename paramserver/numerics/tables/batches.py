@@ -22,7 +22,7 @@ from paramserver.numerics.types import FLOAT, Flat
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Batch:
+class RowGradients:
     """One gradient per distinct key. The arrays are contiguous and never modified."""
 
     hashes: Hashes
@@ -35,15 +35,15 @@ class Batch:
     def __len__(self) -> int:
         return len(self.hashes)
 
-    def __getitem__(self, part: slice) -> Batch:
-        return Batch(self.hashes[part], self.gradients[part], None if self.counts is None else self.counts[part])
+    def __getitem__(self, part: slice) -> RowGradients:
+        return RowGradients(self.hashes[part], self.gradients[part], None if self.counts is None else self.counts[part])
 
     @property
     def nbytes(self) -> int:
         return self.hashes.nbytes + self.gradients.nbytes + (0 if self.counts is None else len(self.counts))
 
     @classmethod
-    def empty(cls, spec: TableSpec) -> Batch:
+    def empty(cls, spec: TableSpec) -> RowGradients:
         return cls(np.empty(0, HASH), np.empty((0, spec.dim), FLOAT), np.empty(0, np.uint8) if spec.counted else None)
 
     def buffers(self) -> list[memoryview]:
@@ -52,7 +52,7 @@ class Batch:
         return [array.reshape(-1).view(np.uint8).data for array in arrays if array is not None]
 
     @classmethod
-    def decode(cls, spec: TableSpec, buffer: Buffer, buckets: range | None = None) -> Batch:
+    def decode(cls, spec: TableSpec, buffer: Buffer, buckets: range | None = None) -> RowGradients:
         """The batch that `buffers` encoded, without a copy. Raises ValueError."""
         data = np.frombuffer(buffer, np.uint8)
         count = rows_in(spec, len(data))
@@ -61,7 +61,7 @@ class Batch:
         gradients = data[8 * count : end].view(FLOAT).reshape(count, spec.dim)
         return cls(hashes, gradients, data[end:] if spec.counted else None)
 
-    def pieces(self, max_bytes: int) -> list[Batch]:
+    def pieces(self, max_bytes: int) -> list[RowGradients]:
         """Consecutive pieces of at most `max_bytes`, but at least one row. An empty batch is one piece."""
         if not len(self):
             return [self]
@@ -82,23 +82,23 @@ def rows_in(spec: TableSpec, size: int) -> int:
     return count
 
 
-def joined(spec: TableSpec, pieces: Sequence[Batch]) -> Batch:
+def joined(spec: TableSpec, pieces: Sequence[RowGradients]) -> RowGradients:
     """Consecutive pieces as one batch."""
     if len(pieces) <= 1:
-        return pieces[0] if pieces else Batch.empty(spec)
+        return pieces[0] if pieces else RowGradients.empty(spec)
     counts = [piece.counts for piece in pieces if piece.counts is not None]
-    return Batch(
+    return RowGradients(
         np.concatenate([piece.hashes for piece in pieces]),
         np.concatenate([piece.gradients for piece in pieces]),
         np.concatenate(counts) if counts else None,
     )
 
 
-def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> Batch:
+def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> RowGradients:
     """Add the gradients of repeated keys in batch order. `gradients` has one row per key of the batch."""
     gradients = np.ascontiguousarray(gradients, FLOAT).reshape(len(keys.inverse), spec.dim)
     sums = np.full((len(keys.hashes), spec.dim), -0.0, FLOAT)  # -0.0 + x is x, even for x = -0.0
-    batch = Batch(keys.hashes, sums, _saturated(np.bincount(keys.inverse)) if spec.counted else None)
+    batch = RowGradients(keys.hashes, sums, _saturated(np.bincount(keys.inverse)) if spec.counted else None)
     if kernels.native is not None:
         kernels.native.rows_add_at(spec.dim, sums, keys.inverse, gradients)
         return batch
@@ -111,10 +111,10 @@ def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> Batch:
     return batch
 
 
-def merged(spec: TableSpec, by_rank: Sequence[Batch | None]) -> Batch:
+def merged(spec: TableSpec, by_rank: Sequence[RowGradients | None]) -> RowGradients:
     """The sum over ranks. A rank that lacks a key, or is None, is left out of that key's sum."""
     if len(by_rank) <= 1:
-        return by_rank[0] if by_rank and by_rank[0] is not None else Batch.empty(spec)
+        return by_rank[0] if by_rank and by_rank[0] is not None else RowGradients.empty(spec)
     half = 1 << ((len(by_rank) - 1).bit_length() - 1)
     left, right = merged(spec, by_rank[:half]), merged(spec, by_rank[half:])
     if not len(left) or not len(right):
@@ -122,7 +122,7 @@ def merged(spec: TableSpec, by_rank: Sequence[Batch | None]) -> Batch:
     if kernels.native is not None:
         size = len(left) + len(right)
         counted = np.empty(size, np.uint8) if spec.counted else None
-        out = Batch(np.empty(size, HASH), np.empty((size, spec.dim), FLOAT), counted)
+        out = RowGradients(np.empty(size, HASH), np.empty((size, spec.dim), FLOAT), counted)
         arrays = ((batch.hashes, batch.gradients, batch.counts) for batch in (left, right, out))
         return out[: kernels.native.rows_merge(spec.dim, *arrays)]
     both = joined(spec, (left, right))
@@ -137,14 +137,14 @@ def merged(spec: TableSpec, by_rank: Sequence[Batch | None]) -> Batch:
     if counts is not None:
         counts[first] = _saturated(counts[first].astype(np.int64) + counts[second])
         counts = counts[kept]
-    return Batch(both.hashes[kept], both.gradients.take(kept, axis=0), counts)
+    return RowGradients(both.hashes[kept], both.gradients.take(kept, axis=0), counts)
 
 
 def _saturated(counts: npt.NDArray[np.int64]) -> npt.NDArray[np.uint8]:
     return np.minimum(counts, ADMIT_AFTER_MAX).astype(np.uint8)
 
 
-def norms(spec: TableSpec, batch: Batch) -> list[float]:
+def norms(spec: TableSpec, batch: RowGradients) -> list[float]:
     """The norm of each bucket that has keys. `wire.norms.combined` of all of them does not depend on the parts."""
     if not len(batch):
         return []

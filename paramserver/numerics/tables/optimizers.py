@@ -1,8 +1,8 @@
 """The optimizers of tables, which update only the rows that a step touches.
 
 A stored row is its weights followed by its optimizer state. `rule_of` reduces an optimizer and a step to a few float32
-numbers, and `updated` is the NumPy definition of the update, which `numerics/kernels/rows.c` reproduces bit for bit (S13
-deterministic-arithmetic).
+numbers, and `updated` is the NumPy definition of the update, which `numerics/kernels/rows.c` reproduces bit for bit
+(S13 deterministic-arithmetic).
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ class Formula(IntEnum):
     """Bit-identical to FTRL while the rate is constant."""
 
 
-class Rule(NamedTuple):
+class RowUpdateRule(NamedTuple):
     """The update of one step. Every number is rounded to float32 before use."""
 
     formula: Formula
@@ -178,30 +178,30 @@ class Rule(NamedTuple):
 
 def rule_of(
     optimizer: RowOptimizer, updates: int, divisor: float, learning_rate: float | None, *, revised: bool = True
-) -> Rule:
+) -> RowUpdateRule:
     """The rule for a table that has been updated in `updates` earlier steps."""
     rate = optimizer.learning_rate if learning_rate is None else float32(learning_rate)
     if isinstance(optimizer, Ftrl):
         if rate <= (_FTRL_RATE_MIN if revised else 0.0):  # the formula divides by the rate
-            return Rule(Formula.SGD, divisor, 0.0)
+            return RowUpdateRule(Formula.SGD, divisor, 0.0)
         formula, initial = Formula.FTRL_ANY_RATE if revised else Formula.FTRL, optimizer.initial_accumulator_value
-        return Rule(formula, divisor, rate, 0.0, optimizer.beta, initial, optimizer.l1, optimizer.l2)
+        return RowUpdateRule(formula, divisor, rate, 0.0, optimizer.beta, initial, optimizer.l1, optimizer.l2)
     decay = optimizer.weight_decay
     if isinstance(optimizer, Sgd):
-        return Rule(Formula.SGD, divisor, rate, decay)
+        return RowUpdateRule(Formula.SGD, divisor, rate, decay)
     if isinstance(optimizer, Adam):
         # As torch.optim.SparseAdam: the bias correction counts the table's steps, not the row's.
         power1, power2 = optimizer.scalars_after(updates + 1)
         rate *= math.sqrt(1.0 - power2) / (1.0 - power1)
         keep1, keep2 = 1.0 - optimizer.beta1, 1.0 - optimizer.beta2
-        return Rule(Formula.ADAM, divisor, rate, decay, optimizer.epsilon, 0.0, keep1, keep2)
+        return RowUpdateRule(Formula.ADAM, divisor, rate, decay, optimizer.epsilon, 0.0, keep1, keep2)
     formula = Formula.ROWWISE_ADAGRAD
     if isinstance(optimizer, Adagrad):
         formula, rate = Formula.ADAGRAD, rate / (1.0 + updates * optimizer.lr_decay)
-    return Rule(formula, divisor, rate, decay, optimizer.epsilon, optimizer.initial_accumulator_value)
+    return RowUpdateRule(formula, divisor, rate, decay, optimizer.epsilon, optimizer.initial_accumulator_value)
 
 
-def updated(rule: Rule, values: Flat, gradients: Flat) -> Flat:
+def updated(rule: RowUpdateRule, values: Flat, gradients: Flat) -> Flat:
     """The stored rows `values`, (n, width), after an update with `gradients`, (n, dim)."""
     dim = gradients.shape[1]
     weights, state = np.ascontiguousarray(values[:, :dim]), values[:, dim:]

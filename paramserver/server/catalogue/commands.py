@@ -17,7 +17,7 @@ from paramserver.consensus.core.interface import Payload
 from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.locks.records import AcquireLock, EndClaim, LockCommand, PassBarrier, RaiseLockToken
-from paramserver.server.catalogue.models.sharding import Rule
+from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.placement.records import (
     LeftoverDeleted,
     MoveAdvanced,
@@ -26,10 +26,18 @@ from paramserver.server.catalogue.placement.records import (
     PlacementCommand,
     Reshape,
 )
-from paramserver.server.catalogue.state import AccessToken, Member, Node, PinStage, RateStage, Round, SessionId
+from paramserver.server.catalogue.state import (
+    AccessToken,
+    Member,
+    NodeRecord,
+    PinStage,
+    RateStage,
+    RoundRecord,
+    SessionId,
+)
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.messages import fill, read
-from paramserver.server.shard.commands import Loaded, ReviseTables
+from paramserver.server.shard.commands import CheckpointOrigin, ReviseTables
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs
 from paramserver.wire.protos import spec_from_proto, spec_to_proto
@@ -52,7 +60,7 @@ class OpenSession:
 
 @dataclass(frozen=True, slots=True)
 class RegisterNode:
-    node: Node
+    node: NodeRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +68,7 @@ class CreateModel:
     """`rule`: how its blocks are placed. Older logs hold commands without one, and keep what was made of them."""
 
     spec: ModelSpec
-    rule: Rule = Rule.BY_BYTES
+    rule: ShardingRule = ShardingRule.BY_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +76,8 @@ class LoadModel:
     """Create a new generation of the named model, or its first, to be filled from a checkpoint."""
 
     spec: ModelSpec
-    loaded: Loaded
-    rule: Rule = Rule.BY_BYTES
+    loaded: CheckpointOrigin
+    rule: ShardingRule = ShardingRule.BY_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,7 +266,7 @@ class RestoreHistory:
 
     model: int
     generation: int
-    rounds: tuple[Round, ...] = ()
+    rounds: tuple[RoundRecord, ...] = ()
     epochs: tuple[int, ...] = ()
 
 
@@ -309,7 +317,7 @@ Command: TypeAlias = (
 
 
 @dataclass(frozen=True, slots=True)
-class Envelope:
+class CommandEnvelope:
     """`session` 0: from a server, not from a client."""
 
     command: Command
@@ -350,7 +358,7 @@ _PLAIN: dict[str, type[Any]] = {
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
 
 
-def encode(envelope: Envelope) -> bytes:
+def encode(envelope: CommandEnvelope) -> bytes:
     message = pb.CatalogueCommand(
         session=envelope.session, sequence=envelope.sequence, secret_digest=envelope.secret_digest
     )
@@ -399,13 +407,13 @@ def encode(envelope: Envelope) -> bytes:
     return PREFIX + message.SerializeToString(deterministic=True)
 
 
-def decode(payload: Payload) -> Envelope:
+def decode(payload: Payload) -> CommandEnvelope:
     raw = bytes(payload)
     if raw[: len(PREFIX)] != PREFIX or len(raw) > COMMAND_BYTES_MAX:
         raise BadCommand("not a catalogue command of format 1")
     try:
         message = pb.CatalogueCommand.FromString(raw[len(PREFIX) :])
-        return Envelope(_command(message), message.session, message.sequence, message.secret_digest)
+        return CommandEnvelope(_command(message), message.session, message.sequence, message.secret_digest)
     except BadCommand:
         raise
     except (DecodeError, Refusal, ValueError, KeyError, TypeError, OverflowError) as error:
@@ -416,13 +424,13 @@ def _command(message: pb.CatalogueCommand) -> Command:
     match message.WhichOneof("kind"):
         case "register_node":
             node = message.register_node
-            return RegisterNode(Node(node.node, node.address, node.node_uuid))
+            return RegisterNode(NodeRecord(node.node, node.address, node.node_uuid))
         case "create_model":
-            return CreateModel(spec_from_proto(message.create_model), Rule(message.placement_rule))
+            return CreateModel(spec_from_proto(message.create_model), ShardingRule(message.placement_rule))
         case "load_model":
             load = message.load_model
-            loaded = Loaded(load.step, protos.to_rates(load.rates))
-            return LoadModel(spec_from_proto(load.spec), loaded, Rule(message.placement_rule))
+            loaded = CheckpointOrigin(load.step, protos.to_rates(load.rates))
+            return LoadModel(spec_from_proto(load.spec), loaded, ShardingRule(message.placement_rule))
         case "reshape":
             return protos.to_reshape(message.reshape)
         case "move_ended":

@@ -12,8 +12,8 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.server.catalogue.commands import ClientCommand
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
-from paramserver.server.catalogue.sessions import Answer, Caller
-from paramserver.server.catalogue.state import Model, ModelId
+from paramserver.server.catalogue.sessions import CommandResult, SessionProof
+from paramserver.server.catalogue.state import ModelId, ModelRecord
 
 
 class CurrentTerm(Protocol):
@@ -25,7 +25,7 @@ class LeaderView(Protocol):
 
     def require_leadership(self) -> CurrentTerm: ...
 
-    def describe(self, *, model: ModelId) -> Model: ...
+    def describe(self, *, model: ModelId) -> ModelRecord: ...
 
     def lacking(self, feature: str, /) -> Sequence[NodeId]: ...
 
@@ -33,8 +33,8 @@ class LeaderView(Protocol):
 class ClientRequests(LeaderView, Protocol):
     """Commits commands in a client's session, and starts the leases that they grant."""
 
-    def answered(self, caller: Caller) -> bool: ...
+    def answered(self, caller: SessionProof) -> bool: ...
 
-    async def commit_for(self, caller: Caller, command: ClientCommand) -> Answer: ...
+    async def commit_for(self, caller: SessionProof, command: ClientCommand) -> CommandResult: ...
 
     def renewed(self, key: LeaseKey) -> None: ...

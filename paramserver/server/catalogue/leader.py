@@ -23,12 +23,12 @@ from paramserver.consensus.runtime.interface import Applied, Committed, Outcome,
 from paramserver.model.spec import Mode
 from paramserver.model.versions import needed_together
 from paramserver.server.catalogue import commands
-from paramserver.server.catalogue.backups.cuts import Cut, Cuts
+from paramserver.server.catalogue.backups.cuts import CutRecord, Cuts
 from paramserver.server.catalogue.commands import (
     ClaimRank,
     ClientCommand,
     Command,
-    Envelope,
+    CommandEnvelope,
     OpenSession,
     PinAdvanced,
     RegisterNode,
@@ -40,23 +40,23 @@ from paramserver.server.catalogue.commands import (
 from paramserver.server.catalogue.locks.barriers import Barriers
 from paramserver.server.catalogue.locks.leases import LockLeases
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.models.changes import Changes
+from paramserver.server.catalogue.models.changes import ModelChanges
 from paramserver.server.catalogue.models.lifecycle import Lifecycle
 from paramserver.server.catalogue.placement.administration import Administration, AdminRequest, DrainNode, TransferTo
 from paramserver.server.catalogue.placement.moved import Told, find
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey
-from paramserver.server.catalogue.placement.planning import Plan
+from paramserver.server.catalogue.placement.planning import PlacementPlan
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.ranks.leases import LeaseClock, LeaseKey
 from paramserver.server.catalogue.reconciler import Execute, Report, ShardReconciler
-from paramserver.server.catalogue.rounds.coordinator import Rounds
-from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied, Session
-from paramserver.server.catalogue.state import AccessToken, Model, ModelId, Node, SessionId
+from paramserver.server.catalogue.rounds.coordinator import RoundCoordinator
+from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof, SessionRecord
+from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord, NodeRecord, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.defaults import LEASE_MS
 from paramserver.server.known_answers import CUT, REVISED_TABLES
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class RankClaim:
     """`lowest_version` is m of S7 restarted-rank. `view` holds in every data group."""
 
     lease_epoch: int
-    view: View
+    view: RankView
     lowest_version: int
     lease_ms: int
 
@@ -90,7 +90,7 @@ class RankClaim:
 class Reshaped:
     """The outcome of an `AdminRequest`. `moves` go on by themselves."""
 
-    plan: Plan
+    plan: PlacementPlan
     moves: tuple[int, ...] = ()
 
 
@@ -120,7 +120,7 @@ class CatalogueLeader:
         propose: Callable[[bytes], Awaitable[Outcome]],
         execute: Execute,
         elsewhere: Callable[[], Refusal],
-        nodes: Callable[[], Mapping[NodeId, Node]],
+        nodes: Callable[[], Mapping[NodeId, NodeRecord]],
         now_ms: Callable[[], int],
         lease_ms: int = LEASE_MS,
         node_client: Callable[[int], NodeClient] | None = None,
@@ -154,11 +154,11 @@ class CatalogueLeader:
         """Nothing is published until what a cut needs is held."""
         self._news = asyncio.Event()
         """Set, and replaced by a new one, when something was applied or this node stopped leading."""
-        self.changes = Changes(self)
+        self.changes = ModelChanges(self)
         """What is asked of a model while it trains."""
         self.lifecycle = Lifecycle(self, machine)
         """How models come and go."""
-        self.rounds = Rounds(self)
+        self.rounds = RoundCoordinator(self)
         self.lock_leases = LockLeases(self, lambda: machine.locks)
         self.barriers = Barriers(self, lambda: machine.locks)
 
@@ -240,7 +240,7 @@ class CatalogueLeader:
 
     async def open_session(self, client: bytes, secret_digest: bytes, name: str) -> SessionId:
         self.require_leadership()
-        answer = await self._commit(Envelope(OpenSession(client, secret_digest, name)))
+        answer = await self._commit(CommandEnvelope(OpenSession(client, secret_digest, name)))
         return answer.value
 
     async def confirmed(self) -> None:
@@ -250,7 +250,7 @@ class CatalogueLeader:
         if self._confirm is not None:
             await self._confirm()
 
-    def describe(self, *, name: str = "", model: ModelId = 0) -> Model:
+    def describe(self, *, name: str = "", model: ModelId = 0) -> ModelRecord:
         self.require_leadership()
         name = self._machine.known_as(name)
         found = self._machine.models.get(model) if model else self._machine.named(name)
@@ -288,7 +288,7 @@ class CatalogueLeader:
                         return
                     await self._news.wait()
 
-    async def claim_rank(self, caller: Caller, model: ModelId, generation: int, rank: int) -> RankClaim:
+    async def claim_rank(self, caller: SessionProof, model: ModelId, generation: int, rank: int) -> RankClaim:
         """The rank, once every data group of the model has applied the view that grants it."""
         leadership = self.require_leadership()
         try:
@@ -309,13 +309,13 @@ class CatalogueLeader:
 
     def renew(
         self,
-        caller: Caller,
+        caller: SessionProof,
         model: ModelId,
         rank: int,
         lease_epoch: int,
         initialization_epoch: int,
         pin: int = 0,
-    ) -> View:
+    ) -> RankView:
         """Not logged. With `initialization_epoch` or `pin` it is that lease, else the rank's. One pin renews all of the
         session, as a cut has one of each model."""
         self.require_leadership()
@@ -357,7 +357,7 @@ class CatalogueLeader:
             if model.pinned is not None and model.pinned.session == session:
                 self.renewed(LeaseKey(model.model, 0, model.pinned.number, pin=True))
 
-    async def cut(self, caller: Caller, only: ModelId | None = None) -> Cut:
+    async def cut(self, caller: SessionProof, only: ModelId | None = None) -> CutRecord:
         """Everything, or only that model, as it is at one moment. The pins are the caller's."""
         leadership = self.require_leadership()
         self._authenticate(caller)
@@ -389,7 +389,7 @@ class CatalogueLeader:
                 self._cut |= {one.weights or one.delta for one in model.published if one.version in needed}
             self._held.update(dict.fromkeys(self._cut, self._now_ms() + self.lease_ms))
 
-    async def release(self, caller: Caller, model: ModelId, rank: int, lease_epoch: int) -> None:
+    async def release(self, caller: SessionProof, model: ModelId, rank: int, lease_epoch: int) -> None:
         self.require_leadership()
         await self.commit_for(caller, ReleaseRank(model, rank, lease_epoch))
 
@@ -401,7 +401,7 @@ class CatalogueLeader:
         """What is being moved, and how it goes. Raises `Refusal` where this node does not lead."""
         return self._administering().mover
 
-    async def reshape(self, caller: Caller, request: AdminRequest, *, dry_run: bool) -> Reshaped:
+    async def reshape(self, caller: SessionProof, request: AdminRequest, *, dry_run: bool) -> Reshaped:
         """Nodes, members of groups, leaders: as `administration` says. A dry run needs no session."""
         administration = self._administering()
         if not dry_run:
@@ -409,9 +409,9 @@ class CatalogueLeader:
             hands_over = isinstance(request, TransferTo) or (isinstance(request, DrainNode) and request.leaders_only)
             if before is not None and before.ok and not hands_over:
                 # Sent again: it is under way, and a plan made now would say that it can't be.
-                return Reshaped(Plan(steps=("recorded before",)), (before.value,) if before.value else ())
+                return Reshaped(PlacementPlan(steps=("recorded before",)), (before.value,) if before.value else ())
 
-        async def commit(reshape: Reshape) -> Answer:
+        async def commit(reshape: Reshape) -> CommandResult:
             return await self.commit_for(caller, reshape)
 
         async with administration.turn(request):
@@ -421,14 +421,14 @@ class CatalogueLeader:
     async def change_token(self, command: AccessToken | RevokeToken) -> tuple[NodeId, ...]:
         """Returns the nodes that have not confirmed it within TOLD_MS."""
         self.require_leadership()
-        await self._commit(Envelope(command))
+        await self._commit(CommandEnvelope(command))
         self._carry_out()
         until_ms = self._now_ms() + TOLD_MS
         while (behind := self.mover.behind()) and self._now_ms() < until_ms:  # noqa: ASYNC110 (seldom, and short)
             await asyncio.sleep(TOLD_CHECK_S)
         return behind
 
-    async def models(self) -> list[Model]:
+    async def models(self) -> list[ModelRecord]:
         """All there are, by name; not those that have none yet."""
         await self.confirmed()
         found = [model for model in self._machine.models.values() if not model.loading]
@@ -453,16 +453,16 @@ class CatalogueLeader:
             raise self._elsewhere()
         return self._leadership
 
-    def answered(self, caller: Caller) -> bool:
+    def answered(self, caller: SessionProof) -> bool:
         """Whether the caller's sequence number was answered before. Raises `Refusal`."""
         return self._authenticate(caller).answered(caller.sequence) is not None
 
     def now_ms(self) -> int:
         return self._now_ms()
 
-    async def commit(self, command: Command) -> Answer:
+    async def commit(self, command: Command) -> CommandResult:
         """What this leader decides by itself."""
-        return await self._commit(Envelope(command))
+        return await self._commit(CommandEnvelope(command))
 
     def renewed(self, key: LeaseKey) -> None:
         self._leases.renewed(key, self._now_ms())
@@ -473,8 +473,8 @@ class CatalogueLeader:
     # --- parts
 
     def _administration(self, node_client: NodeClient) -> Administration:
-        async def commit(command: Command) -> Answer:
-            return await self._commit(Envelope(command))
+        async def commit(command: Command) -> CommandResult:
+            return await self._commit(CommandEnvelope(command))
 
         mover = Mover(lambda: self._machine.placement, lambda: self._machine.groups, node_client, commit)
         return Administration(self._machine, node_client, mover, self._cluster)
@@ -485,7 +485,7 @@ class CatalogueLeader:
             raise Refusal(Reason.NOT_READY, "this server cannot reach other nodes")
         return administration
 
-    def _authenticate(self, caller: Caller) -> Session:
+    def _authenticate(self, caller: SessionProof) -> SessionRecord:
         session = self._machine.session(caller.session)
         if session is None:
             raise Refusal(Reason.UNKNOWN_SESSION, f"session {caller.session} is not open", hint="open a session")
@@ -493,17 +493,17 @@ class CatalogueLeader:
             raise Refusal(Reason.WRONG_SECRET, f"wrong secret for session {caller.session}")
         return session
 
-    async def commit_for(self, caller: Caller, command: ClientCommand) -> Answer:
+    async def commit_for(self, caller: SessionProof, command: ClientCommand) -> CommandResult:
         self._authenticate(caller)
         if not 1 <= caller.sequence < SEQUENCE_MAX:
             raise invalid("sequence", f"1 to {SEQUENCE_MAX - 1}", caller.sequence)
-        return await self._commit(Envelope(command, caller.session, caller.sequence, caller.secret_digest))
+        return await self._commit(CommandEnvelope(command, caller.session, caller.sequence, caller.secret_digest))
 
-    async def _commit(self, envelope: Envelope) -> Answer:
+    async def _commit(self, envelope: CommandEnvelope) -> CommandResult:
         """Committed and applied here, or a `Refusal`; `NotApplied` where apply said no."""
         outcome = await self._propose(commands.encode(envelope))
         match outcome:
-            case Committed(result=Answer() as answer):
+            case Committed(result=CommandResult() as answer):
                 if not answer.ok:
                     raise NotApplied(answer)
                 return answer
@@ -525,7 +525,7 @@ class CatalogueLeader:
                     "sequence number",
                 )
 
-    def _rank_taken(self, model: ModelId, rank: int, answer: Answer) -> Refusal:
+    def _rank_taken(self, model: ModelId, rank: int, answer: CommandResult) -> Refusal:
         ends_ms = self.lease_ends_in_ms(LeaseKey(model, rank, answer.value))
         holder = self.holder(answer.holder)
         return Refusal(
@@ -548,7 +548,7 @@ class CatalogueLeader:
     # --- what a leader does by itself
 
     async def _report(self, reached: Report) -> None:
-        await self._commit(Envelope(reached))
+        await self._commit(CommandEnvelope(reached))
         if isinstance(reached, ShardCreated | ShardDeleted):
             return
         stage = reached.stage.name.lower()
@@ -593,7 +593,7 @@ class CatalogueLeader:
             secret = hashlib.sha256(os.urandom(32)).digest()
             try:
                 session = await self.open_session(os.urandom(16), secret, "group 0")
-                await self.commit_for(Caller(session, 1, secret), found)
+                await self.commit_for(SessionProof(session, 1, secret), found)
             except Refusal as refusal:
                 log.warning("%s: not recorded: %s", found.why, refusal.message)
             else:
@@ -602,7 +602,7 @@ class CatalogueLeader:
     async def _quietly(self, command: Command) -> bool:
         """Commit what a later leader or a later round does again anyway."""
         try:
-            return (await self._commit(Envelope(command))).ok
+            return (await self._commit(CommandEnvelope(command))).ok
         except Refusal as refusal:
             log.debug("%s: %s", type(command).__name__, refusal.message)
             return False

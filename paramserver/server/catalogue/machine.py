@@ -27,9 +27,9 @@ from paramserver.server.catalogue.commands import (
     ClaimRank,
     ClientCommand,
     Command,
+    CommandEnvelope,
     CreateModel,
     DeleteModel,
-    Envelope,
     ExpireLease,
     LoadModel,
     ModelOpened,
@@ -64,21 +64,21 @@ from paramserver.server.catalogue.placement.records import (
 )
 from paramserver.server.catalogue.publishing import versions
 from paramserver.server.catalogue.rounds import rosters
-from paramserver.server.catalogue.sessions import Answer, Session, Sessions, refusal
+from paramserver.server.catalogue.sessions import CommandResult, SessionRecord, Sessions, refusal
 from paramserver.server.catalogue.state import (
     AccessToken,
+    DeletedModel,
     InitializationLease,
     Lease,
-    Leaving,
-    Model,
     ModelId,
-    Node,
+    ModelRecord,
+    NodeRecord,
     SessionId,
-    Shard,
+    ShardRecord,
 )
 from paramserver.server.catalogue.tokens.records import RevokeToken, change
 from paramserver.server.shard.commands import ReviseTables
-from paramserver.wire.protos import View, shared_spec_proto
+from paramserver.wire.protos import RankView, shared_spec_proto
 
 T = TypeVar("T")
 
@@ -102,9 +102,9 @@ class CatalogueMachine:
         self._next_model: ModelId = 1
         self._specs_bytes = 0
         self._held = dict.fromkeys(data_groups, 0)
-        self.models: Mapping[ModelId, Model] = {}
+        self.models: Mapping[ModelId, ModelRecord] = {}
         """Replaced, never changed in place."""
-        self.leaving: Mapping[ModelId, Leaving] = {}
+        self.leaving: Mapping[ModelId, DeletedModel] = {}
         """As `models`."""
         self.placement = Placement()
         self.locks = locks.Locks()
@@ -123,7 +123,7 @@ class CatalogueMachine:
     # --- reading, from any thread
 
     @property
-    def nodes(self) -> Mapping[NodeId, Node]:
+    def nodes(self) -> Mapping[NodeId, NodeRecord]:
         return self.placement.nodes
 
     @property
@@ -131,21 +131,21 @@ class CatalogueMachine:
         """All groups of the cluster, group 0 first."""
         return (CATALOGUE_GROUP, *self._data_groups)
 
-    def session(self, session: SessionId) -> Session | None:
+    def session(self, session: SessionId) -> SessionRecord | None:
         return self._sessions.get(session)
 
-    def named(self, name: str) -> Model | None:
+    def named(self, name: str) -> ModelRecord | None:
         return table.named(self.models.values(), name)
 
     def known_as(self, name: str) -> str:
         return table.known_as(self.models.values(), name)
 
-    def being_loaded(self, name: str) -> Model | None:
+    def being_loaded(self, name: str) -> ModelRecord | None:
         return table.being_loaded(self.models.values(), name)
 
     # --- StateMachine
 
-    def apply(self, entry: Entry) -> Answer:
+    def apply(self, entry: Entry) -> CommandResult:
         try:
             envelope = decode(entry.payload)
         except BadCommand as error:
@@ -180,7 +180,7 @@ class CatalogueMachine:
         self.leaving = {gone.model: gone for gone in contents.leaving}
         self._held = sharding.loads(self._data_groups, contents.models)
 
-    def shards_for(self, spec: ModelSpec, rule: sharding.Rule) -> tuple[Shard, ...]:
+    def shards_for(self, spec: ModelSpec, rule: sharding.ShardingRule) -> tuple[ShardRecord, ...]:
         """The shards that a model would get if it were created next."""
         return sharding.place(rule, spec, self._next_model, self._held)
 
@@ -191,7 +191,7 @@ class CatalogueMachine:
 
     # --- deduplication
 
-    def _apply_once(self, envelope: Envelope) -> Answer:
+    def _apply_once(self, envelope: CommandEnvelope) -> CommandResult:
         session = self._sessions.get(envelope.session)
         if session is None:
             return refusal(Reason.UNKNOWN_SESSION, f"session {envelope.session} is not open; open a new one")
@@ -207,13 +207,13 @@ class CatalogueMachine:
         self._sessions.put(session.with_answer(envelope.sequence, answer))
         return answer
 
-    def _apply(self, command: Command, session: SessionId) -> Answer:
+    def _apply(self, command: Command, session: SessionId) -> CommandResult:
         match command:
             case OpenSession():
                 return self._open_session(command)
             case RegisterNode(node):
                 self.placement = register(self.placement, node)
-                return Answer(ok=True)
+                return CommandResult(ok=True)
             case MoveAdvanced() | MoveEnded() | LeftoverDeleted() | NodeRemoved():
                 self.placement, answer = advance(self.placement, command)
                 return answer
@@ -240,13 +240,13 @@ class CatalogueMachine:
                 return self._grow(command)
             case locks.EndClaim() | locks.RaiseLockToken() | locks.PassBarrier():
                 self.locks = locks.change(self.locks, command)
-                return Answer(ok=True)
+                return CommandResult(ok=True)
             case _ if session == 0:
                 return refusal(Reason.UNKNOWN_SESSION, "this command needs a session")
             case _:
                 return self._of_client(command, session)
 
-    def _of_client(self, command: ClientCommand, session: SessionId) -> Answer:
+    def _of_client(self, command: ClientCommand, session: SessionId) -> CommandResult:
         match command:
             case CreateModel():
                 return self._create(command)
@@ -281,7 +281,7 @@ class CatalogueMachine:
 
     # --- sessions
 
-    def _open_session(self, command: OpenSession) -> Answer:
+    def _open_session(self, command: OpenSession) -> CommandResult:
         if len(command.client) != CLIENT_BYTES or len(command.secret_digest) != DIGEST_BYTES:
             return refusal(Reason.INVALID, f"client takes {CLIENT_BYTES} bytes, secret_digest {DIGEST_BYTES}")
         if len(command.name) > NAME_CHARS_MAX:
@@ -291,13 +291,13 @@ class CatalogueMachine:
             if not known.owns(command.secret_digest):
                 return refusal(Reason.WRONG_SECRET, "this client id has another secret")
             self._sessions.put(known)
-            return Answer(ok=True, value=known.session)
+            return CommandResult(ok=True, value=known.session)
         opened = self._sessions.open(
             client=command.client, secret_digest=command.secret_digest, name=command.name, in_use=self._in_use
         )
         if opened is None:
             return refusal(Reason.TOO_LARGE, "all sessions are in use")
-        return Answer(ok=True, value=opened.session)
+        return CommandResult(ok=True, value=opened.session)
 
     def _in_use(self, session: SessionId) -> bool:
         """Holds a lease, or held one last: it may come back and claim it."""
@@ -309,12 +309,12 @@ class CatalogueMachine:
 
     # --- models
 
-    def _create(self, command: CreateModel) -> Answer:
+    def _create(self, command: CreateModel) -> CommandResult:
         spec = command.spec
         existing = self.named(spec.name)
         if existing is not None:
             if existing.spec == spec:
-                return Answer(ok=True, value=existing.model)
+                return CommandResult(ok=True, value=existing.model)
             message = f"model {spec.name!r} exists with another spec"
             return refusal(Reason.SPEC_MISMATCH, message, value=existing.model)
         problems = spec.validate()
@@ -324,14 +324,14 @@ class CatalogueMachine:
             return refusal(Reason.CONFLICT, f"model {spec.name!r} is being loaded from a checkpoint")
         return self._add(table.new(self._next_model, command, self._held))
 
-    def _load(self, command: LoadModel, session: SessionId) -> Answer:
+    def _load(self, command: LoadModel, session: SessionId) -> CommandResult:
         problems = command.spec.validate()
         if problems:
             return refusal(Reason.INVALID, "; ".join(str(problem) for problem in problems))
         made = table.load(self.models, self._next_model, command, session, self._held)
-        return made if isinstance(made, Answer) else self._add(made)
+        return made if isinstance(made, CommandResult) else self._add(made)
 
-    def _add(self, created: Model) -> Answer:
+    def _add(self, created: ModelRecord) -> CommandResult:
         if len(self.models) >= MODELS_MAX:
             return refusal(Reason.TOO_LARGE, f"the cluster holds {MODELS_MAX} models, its bound")
         if self._specs_bytes + _spec_bytes(created) > SPECS_BYTES_MAX:
@@ -340,11 +340,11 @@ class CatalogueMachine:
         self._specs_bytes += _spec_bytes(created)
         sharding.add(self._held, created)
         self._put(created)
-        return Answer(ok=True, value=created.model)
+        return CommandResult(ok=True, value=created.model)
 
-    def _grow(self, command: ReviseTables) -> Answer:
+    def _grow(self, command: ReviseTables) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         try:
             changed = replace(model, spec=grown(model.spec, command.max_rows))
@@ -352,11 +352,11 @@ class CatalogueMachine:
             return refusal(Reason.INVALID, str(error))
         self._specs_bytes += _spec_bytes(changed) - _spec_bytes(model)
         self._put(changed)
-        return Answer(ok=True)
+        return CommandResult(ok=True)
 
-    def _delete(self, command: DeleteModel, session: SessionId) -> Answer:
+    def _delete(self, command: DeleteModel, session: SessionId) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         if (whole := versions.whole_of(self.models.values(), model)) is not None:
             return refusal(Reason.INVALID, f"model {model.spec.name!r} is a version of {whole.spec.name!r}")
@@ -365,7 +365,7 @@ class CatalogueMachine:
             self._remove(model)
         return answer
 
-    def _remove(self, model: Model) -> None:
+    def _remove(self, model: ModelRecord) -> None:
         """Free the name. The data groups are told until all have dropped the model."""
         self.models = {number: one for number, one in self.models.items() if number != model.model}
         self.leaving = {**self.leaving, model.model: table.leaving(model)}
@@ -379,26 +379,26 @@ class CatalogueMachine:
         for number in list(weights):
             self._remove(self.models[number])
 
-    def _shard_deleted(self, command: ShardDeleted) -> Answer:
+    def _shard_deleted(self, command: ShardDeleted) -> CommandResult:
         gone = self.leaving.get(command.model)
         if gone is not None:
             left = replace(gone, groups=gone.groups - {command.group})
             others = {number: one for number, one in self.leaving.items() if number != gone.model}
             self.leaving = {**others, gone.model: left} if left.groups else others
-        return Answer(ok=True)
+        return CommandResult(ok=True)
 
-    def _shard_created(self, command: ShardCreated) -> Answer:
+    def _shard_created(self, command: ShardCreated) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         if model.shard_of(command.group) is None:
             return refusal(Reason.NOT_FOUND, f"group {command.group} has no shard of model {command.model}")
         self._put(replace(model, created=model.created | {command.group}))
-        return Answer(ok=True)
+        return CommandResult(ok=True)
 
-    def _claim_initialization(self, command: ClaimInitialization, session: SessionId) -> Answer:
+    def _claim_initialization(self, command: ClaimInitialization, session: SessionId) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         if model.open:
             return refusal(Reason.ALREADY_OPEN, "the model is open: its values are there")
@@ -409,35 +409,35 @@ class CatalogueMachine:
             return refusal(Reason.RANK_TAKEN, "another client is sending initial values", holder=lease.session)
         taken = InitializationLease(epoch=lease.epoch + 1, session=session)
         self._put(replace(model, initialization=taken))
-        return Answer(ok=True, value=taken.epoch)
+        return CommandResult(ok=True, value=taken.epoch)
 
-    def _open(self, command: ModelOpened, session: SessionId) -> Answer:
+    def _open(self, command: ModelOpened, session: SessionId) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         lease = model.initialization
         if model.open:
             # Sent again under another sequence number: fine for the epoch that was opened.
             if command.epoch == lease.epoch:
-                return Answer(ok=True, value=lease.epoch)
+                return CommandResult(ok=True, value=lease.epoch)
             return refusal(Reason.ALREADY_OPEN, f"the model was opened with epoch {lease.epoch}", value=lease.epoch)
         if command.epoch != lease.epoch or lease.session != session:
             message = f"epoch {command.epoch} of the initialization lease is not the current one, {lease.epoch}"
             return refusal(Reason.STALE_LEASE, message, value=lease.epoch, holder=lease.session)
         before = table.replaced(self.models, model)
-        if isinstance(before, Answer):
+        if isinstance(before, CommandResult):
             return before
         if before is not None:
             self._remove(before)
         # The lease ends here: nobody can get a higher epoch any more, so every group can complete this one.
         self._put(replace(model, open=True, initialization=replace(lease, session=0)))
-        return Answer(ok=True, value=lease.epoch)
+        return CommandResult(ok=True, value=lease.epoch)
 
     # --- ranks
 
-    def _claim_rank(self, command: ClaimRank, session: SessionId) -> Answer:
+    def _claim_rank(self, command: ClaimRank, session: SessionId) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         if not 0 <= command.rank < len(model.leases):
             return refusal(Reason.INVALID, f"rank {command.rank} is not in 0..{len(model.leases) - 1}")
@@ -448,25 +448,25 @@ class CatalogueMachine:
             self._remove_versions(versions.staged(self.models.values(), model))
         taken = Lease(epoch=lease.epoch + 1, session=session, held=True)
         epochs = _with(model.view.lease_epochs, command.rank, taken.epoch)
-        view = View(model.view.number + 1, model.view.first_step, epochs)
+        view = RankView(model.view.number + 1, model.view.first_step, epochs)
         if model.spec.mode is Mode.ROUNDS:
             view = model.view  # it is on no roster yet
         self._put(replace(model, leases=_with(model.leases, command.rank, taken), view=view))
-        return Answer(ok=True, value=taken.epoch, view=view.number)
+        return CommandResult(ok=True, value=taken.epoch, view=view.number)
 
-    def _release(self, command: ReleaseRank, session: SessionId) -> Answer:
+    def _release(self, command: ReleaseRank, session: SessionId) -> CommandResult:
         model = self._find(command.model)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         lease = self._lease(model, command.rank)
         if lease is None or lease.session != session or lease.epoch != command.lease_epoch:
             return refusal(Reason.STALE_LEASE, f"rank {command.rank} is not held under epoch {command.lease_epoch}")
         self._end_lease(model, command.rank)
-        return Answer(ok=True)
+        return CommandResult(ok=True)
 
-    def _expire(self, command: ExpireLease) -> Answer:
+    def _expire(self, command: ExpireLease) -> CommandResult:
         model = self._find(command.model)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         if command.initialization:
             lease = model.initialization
@@ -474,20 +474,20 @@ class CatalogueMachine:
                 return refusal(Reason.STALE_LEASE, "the initialization lease moved on")
             if model.loading:
                 self._remove(model)  # its loader is gone; the previous generation, if any, was never touched
-                return Answer(ok=True)
+                return CommandResult(ok=True)
             self._put(replace(model, initialization=replace(lease, session=0)))
-            return Answer(ok=True)
+            return CommandResult(ok=True)
         held = self._lease(model, command.rank)
         if held is None or not held.held or held.epoch != command.lease_epoch:
             return refusal(Reason.STALE_LEASE, f"the lease of rank {command.rank} moved on")
         self._end_lease(model, command.rank)
-        return Answer(ok=True)
+        return CommandResult(ok=True)
 
     # --- learning rates
 
-    def _rate(self, command: ChangeRate | RateAdvanced) -> Answer:
+    def _rate(self, command: ChangeRate | RateAdvanced) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         if isinstance(command, ChangeRate):
             changed, answer = rates.change(model, command)
@@ -499,9 +499,9 @@ class CatalogueMachine:
 
     # --- pins
 
-    def _pin(self, command: PinModel | PinAdvanced | ReleasePin, session: SessionId) -> Answer:
+    def _pin(self, command: PinModel | PinAdvanced | ReleasePin, session: SessionId) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         match command:
             case PinModel():
@@ -514,32 +514,32 @@ class CatalogueMachine:
             self._put(changed)
         return answer
 
-    def _cut(self, command: TakeCut) -> Answer:
+    def _cut(self, command: TakeCut) -> CommandResult:
         changed = pins.cut(self.models, command)
-        if isinstance(changed, Answer):
+        if isinstance(changed, CommandResult):
             return changed
         for model in changed:
             self._put(model)
-        return Answer(ok=True)
+        return CommandResult(ok=True)
 
     # --- published versions
 
-    def _publish(self, command: PublishVersion, session: SessionId) -> Answer:
+    def _publish(self, command: PublishVersion, session: SessionId) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         weights = self._find(command.weights) if command.weights else None
-        if isinstance(weights, Answer):
+        if isinstance(weights, CommandResult):
             return weights
         delta = self._find(command.delta) if command.delta else None
-        if isinstance(delta, Answer):
+        if isinstance(delta, CommandResult):
             return delta
         later = self._find(command.later_whole) if command.later_whole else None
-        if isinstance(later, Answer):
+        if isinstance(later, CommandResult):
             return later
         related = versions.relatives(self.models.values(), model) if command.parts or command.of_whole else {}
         published = versions.publish(model, weights, delta, later, command, session, related)
-        if isinstance(published, Answer):
+        if isinstance(published, CommandResult):
             return published
         sent = ((weights, command.weights_epoch), (delta, command.delta_epoch), (later, command.later_epoch))
         first, *more = (ModelOpened(one.model, one.generation, epoch) for one, epoch in sent if one is not None)
@@ -550,9 +550,9 @@ class CatalogueMachine:
             self._put_published(replace(model, published=published), {command.delta, command.later_whole} - {0})
         return opened
 
-    def _roll_back(self, command: RollBack, session: SessionId) -> Answer:
+    def _roll_back(self, command: RollBack, session: SessionId) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         if command.discard or command.together:
             related = versions.relatives(self.models.values(), model)
@@ -560,18 +560,18 @@ class CatalogueMachine:
                 changed = versions.discard_parts(related, model, command, session)
             else:
                 changed = versions.roll_back_together(related.values(), model, command, session)
-            if isinstance(changed, Answer):
+            if isinstance(changed, CommandResult):
                 return changed
         else:  # as servers did that knew nothing of parts: the log may be theirs
             published = versions.roll_back(model, command, session)
-            if isinstance(published, Answer):
+            if isinstance(published, CommandResult):
                 return published
             changed = (replace(model, published=published),)
         for one in changed:
             self._put_published(one)
-        return Answer(ok=True)
+        return CommandResult(ok=True)
 
-    def _put_published(self, model: Model, opened: Set[ModelId] = frozenset()) -> None:
+    def _put_published(self, model: ModelRecord, opened: Set[ModelId] = frozenset()) -> None:
         """With the versions that it has from now on. `opened`: for it, and may not be kept."""
         kept = {number for one in model.published for number in one.models}
         before = {number for one in self.models[model.model].published for number in one.models} | opened
@@ -580,9 +580,9 @@ class CatalogueMachine:
 
     # --- rounds
 
-    def _roster(self, command: SetRoster) -> Answer:
+    def _roster(self, command: SetRoster) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         changed, answer = rosters.set_roster(model, command)
         if answer.ok:
@@ -591,9 +591,9 @@ class CatalogueMachine:
 
     # --- restored models
 
-    def _restore_history(self, command: RestoreHistory) -> Answer:
+    def _restore_history(self, command: RestoreHistory) -> CommandResult:
         model = self._find(command.model, command.generation)
-        if isinstance(model, Answer):
+        if isinstance(model, CommandResult):
             return model
         changed, answer = history.restore(model, command)
         if answer.ok:
@@ -602,18 +602,18 @@ class CatalogueMachine:
 
     # --- small parts
 
-    def _lease(self, model: Model, rank: int) -> Lease | None:
+    def _lease(self, model: ModelRecord, rank: int) -> Lease | None:
         return model.leases[rank] if 0 <= rank < len(model.leases) else None
 
-    def _end_lease(self, model: Model, rank: int) -> None:
+    def _end_lease(self, model: ModelRecord, rank: int) -> None:
         """Nobody holds the rank. Its epoch stays in the view, so that steps wait for the next one to claim it, who
         raises both; unless ranks come and go: then they go on without it (E1 elastic-ranks)."""
         leases, view = _with(model.leases, rank, replace(model.leases[rank], held=False)), model.view
         if model.spec.mode is Mode.ELASTIC and view.lease_epochs[rank]:
-            view = View(view.number + 1, view.first_step, _with(view.lease_epochs, rank, 0))
+            view = RankView(view.number + 1, view.first_step, _with(view.lease_epochs, rank, 0))
         self._put(replace(model, leases=leases, view=view))
 
-    def _find(self, model: ModelId, generation: int | None = None) -> Model | Answer:
+    def _find(self, model: ModelId, generation: int | None = None) -> ModelRecord | CommandResult:
         found = self.models.get(model)
         if found is None:
             return refusal(Reason.NOT_FOUND, f"no model has the id {model}")
@@ -622,7 +622,7 @@ class CatalogueMachine:
             return refusal(Reason.STALE_EPOCH, message, value=found.generation)
         return found
 
-    def _put(self, model: Model) -> None:
+    def _put(self, model: ModelRecord) -> None:
         self.models = {**self.models, model.model: model}
 
 
@@ -630,5 +630,5 @@ def _with(values: tuple[T, ...], index: int, value: T) -> tuple[T, ...]:
     return (*values[:index], value, *values[index + 1 :])
 
 
-def _spec_bytes(model: Model) -> int:
+def _spec_bytes(model: ModelRecord) -> int:
     return int(shared_spec_proto(model.spec).ByteSize())

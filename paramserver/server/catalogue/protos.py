@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import GroupId
 from paramserver.server.catalogue.placement.records import (
+    GroupMembers,
     Leftover,
-    Members,
     Move,
     Placement,
     Reshape,
@@ -20,12 +20,12 @@ from paramserver.server.catalogue.state import (
     AccessToken,
     Lease,
     Member,
-    Model,
-    Node,
+    ModelRecord,
+    NodeRecord,
     NodeState,
-    PublishedVersion,
-    Round,
-    Shard,
+    RoundRecord,
+    ShardRecord,
+    VersionRecord,
 )
 from paramserver.server.messages import fill, read
 from paramserver.v1 import paramserver_pb2 as pb
@@ -40,7 +40,7 @@ _STATES = {
 }
 
 
-def from_node(node: Node) -> pb.NodeDescription:
+def from_node(node: NodeRecord) -> pb.NodeDescription:
     return pb.NodeDescription(
         node=node.node,
         address=node.address,
@@ -50,20 +50,20 @@ def from_node(node: Node) -> pb.NodeDescription:
     )
 
 
-def to_node(message: pb.NodeDescription) -> Node:
+def to_node(message: pb.NodeDescription) -> NodeRecord:
     """Raises `ValueError` for a state that this build does not know."""
     state = NodeState(message.state) if message.state else NodeState.ACTIVE
-    return Node(message.node, message.address, message.node_uuid, state, message.then_remove)
+    return NodeRecord(message.node, message.address, message.node_uuid, state, message.then_remove)
 
 
-def from_members(group: GroupId, members: Members) -> pb.GroupMembers:
+def from_members(group: GroupId, members: GroupMembers) -> pb.GroupMembers:
     configuration = encode_configuration(members.configuration)
     return pb.GroupMembers(group=group, index=members.index, configuration=configuration)
 
 
-def to_members(message: pb.GroupMembers) -> tuple[GroupId, Members]:
+def to_members(message: pb.GroupMembers) -> tuple[GroupId, GroupMembers]:
     """Raises `ValueError`."""
-    return message.group, Members(message.index, decode_configuration(message.configuration))
+    return message.group, GroupMembers(message.index, decode_configuration(message.configuration))
 
 
 def from_reshape(reshape: Reshape) -> pb.ReshapeCommand:
@@ -164,12 +164,12 @@ def to_token(message: pb.AccessToken) -> AccessToken:
     return token
 
 
-def from_shard(shard: Shard) -> pb.Shard:
+def from_shard(shard: ShardRecord) -> pb.Shard:
     return pb.Shard(group=shard.group, first_block=shard.first_block, blocks=shard.blocks, stride=shard.stride)
 
 
-def to_shards(messages: Iterable[pb.Shard]) -> tuple[Shard, ...]:
-    return tuple(Shard(one.group, one.first_block, one.blocks, one.stride) for one in messages)
+def to_shards(messages: Iterable[pb.Shard]) -> tuple[ShardRecord, ...]:
+    return tuple(ShardRecord(one.group, one.first_block, one.blocks, one.stride) for one in messages)
 
 
 def from_lease(rank: int, lease: Lease) -> pb.RankState:
@@ -198,7 +198,7 @@ def to_roster(messages: Iterable[pb.RosterMember]) -> tuple[Member, ...]:
     return tuple(Member(one.rank, one.lease_epoch, one.weight, one.size_bytes) for one in messages)
 
 
-def from_round(one: Round) -> pb.RoundRecord:
+def from_round(one: RoundRecord) -> pb.RoundRecord:
     return pb.RoundRecord(
         round=one.round,
         view=one.view,
@@ -208,9 +208,9 @@ def from_round(one: Round) -> pb.RoundRecord:
     )
 
 
-def to_round(message: pb.RoundRecord) -> Round:
+def to_round(message: pb.RoundRecord) -> RoundRecord:
     members, before = to_roster(message.members), to_blocks(message.before)
-    return Round(message.round, message.view, members, tuple(message.late), before)
+    return RoundRecord(message.round, message.view, members, tuple(message.late), before)
 
 
 def from_blocks(runs: Runs) -> list[pb.Blocks]:
@@ -221,7 +221,7 @@ def to_blocks(messages: Iterable[pb.Blocks]) -> Runs:
     return tuple((one.first, one.count) for one in messages)
 
 
-def from_model(model: Model) -> pb.ModelDescription:
+def from_model(model: ModelRecord) -> pb.ModelDescription:
     return pb.ModelDescription(
         model=model.model,
         generation=model.generation,
@@ -241,11 +241,11 @@ def from_model(model: Model) -> pb.ModelDescription:
     )
 
 
-def from_published(one: PublishedVersion) -> pb.PublishedVersion:
+def from_published(one: VersionRecord) -> pb.PublishedVersion:
     message = pb.PublishedVersion()
     fill(message, one)
     return message
 
 
-def to_published(messages: Iterable[pb.PublishedVersion]) -> tuple[PublishedVersion, ...]:
-    return tuple(read(PublishedVersion, one) for one in messages)
+def to_published(messages: Iterable[pb.PublishedVersion]) -> tuple[VersionRecord, ...]:
+    return tuple(read(VersionRecord, one) for one in messages)

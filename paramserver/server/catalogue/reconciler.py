@@ -20,8 +20,8 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.table_limits import limits_of
 from paramserver.server.catalogue.commands import PinAdvanced, RateAdvanced, ShardCreated, ShardDeleted
-from paramserver.server.catalogue.slots import Slots
-from paramserver.server.catalogue.state import Leaving, Model, ModelId, PinStage, RateStage
+from paramserver.server.catalogue.slots import ModelSlots
+from paramserver.server.catalogue.state import DeletedModel, ModelId, ModelRecord, PinStage, RateStage
 from paramserver.server.shard.commands import (
     CreateShard,
     DeleteShard,
@@ -101,10 +101,10 @@ class ShardReconciler:
 
     def __init__(
         self,
-        models: Callable[[], Mapping[ModelId, Model]],
+        models: Callable[[], Mapping[ModelId, ModelRecord]],
         execute: Execute,
         report: Callable[[Report], Awaitable[None]],
-        leaving: Callable[[], Mapping[ModelId, Leaving]] = dict,
+        leaving: Callable[[], Mapping[ModelId, DeletedModel]] = dict,
         can_revise: Callable[[], bool] = lambda: True,
     ) -> None:
         """`can_revise`: whether every node knows `ReviseTables`."""
@@ -115,8 +115,8 @@ class ShardReconciler:
         self._report = report
         self._confirmed: dict[ModelId, dict[GroupId, Confirmed]] = {}
         self._tasks: dict[tuple[ModelId, GroupId], asyncio.Task[None]] = {}
-        self._slots = Slots(COMMANDS_MAX, URGENT_MAX)
-        self._seen: tuple[Mapping[ModelId, Model], Mapping[ModelId, Leaving]] = ({}, {})
+        self._slots = ModelSlots(COMMANDS_MAX, URGENT_MAX)
+        self._seen: tuple[Mapping[ModelId, ModelRecord], Mapping[ModelId, DeletedModel]] = ({}, {})
         """What group 0 had decided when all of it was last looked at."""
         self._progress = asyncio.Event()
         self._ended = False
@@ -177,7 +177,7 @@ class ShardReconciler:
 
         return await self._wait(model, confirmed)
 
-    async def until(self, model: ModelId, done: Callable[[Model], T | None]) -> T:
+    async def until(self, model: ModelId, done: Callable[[ModelRecord], T | None]) -> T:
         """Wait until `done` returns something for the model as group 0 has it. Raises `Refusal` as `everywhere`."""
         return await self._wait(model, lambda: done(self._decided(model)))
 
@@ -198,7 +198,7 @@ class ShardReconciler:
                 progress = self._progress
                 await progress.wait()
 
-    async def ask_all(self, model: Model, command: Small) -> dict[GroupId, ShardReply]:
+    async def ask_all(self, model: ModelRecord, command: Small) -> dict[GroupId, ShardReply]:
         """Every group's answer to one command."""
         with self._slots.wanted(model.model):
             replies = await asyncio.gather(*(self._run(group, command) for group in model.groups))
@@ -245,7 +245,7 @@ class ShardReconciler:
             return decided.groups
         return tuple(sorted(gone.groups)) if gone is not None else ()
 
-    def _decided(self, model: ModelId) -> Model:
+    def _decided(self, model: ModelId) -> ModelRecord:
         found = self._models().get(model)
         if found is None:
             raise Refusal(Reason.NOT_FOUND, f"model {model} was deleted meanwhile", field="model", received=str(model))

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, contextmanager
 from paramserver.server.catalogue.state import ModelId
 
 
-class Slots:
+class ModelSlots:
     """`usual` slots for all models, and `urgent` more for wanted ones."""
 
     def __init__(self, usual: int, urgent: int) -> None:

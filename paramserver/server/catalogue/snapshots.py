@@ -15,21 +15,21 @@ from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.consensus.storage.errors import UnknownFormat
 from paramserver.server import messages
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.locks.records import Claim, Locks, PassBarrier
-from paramserver.server.catalogue.placement.records import Leftover, Members, Move, Placement
-from paramserver.server.catalogue.sessions import Answer, Session
+from paramserver.server.catalogue.locks.records import Locks, PassBarrier, QueueEntry
+from paramserver.server.catalogue.placement.records import GroupMembers, Leftover, Move, Placement
+from paramserver.server.catalogue.sessions import CommandResult, SessionRecord
 from paramserver.server.catalogue.state import (
     AccessToken,
+    DeletedModel,
     InitializationLease,
-    Leaving,
-    Model,
-    Node,
-    Pin,
+    ModelRecord,
+    NodeRecord,
+    PinRecord,
     PinStage,
     RateChange,
     RateStage,
 )
-from paramserver.server.shard.commands import Loaded
+from paramserver.server.shard.commands import CheckpointOrigin
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import spec_from_proto, view_from_proto
 
@@ -48,13 +48,13 @@ NO_LOCKS = Locks()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Contents:
+class CatalogueContents:
     next_model: int
     next_session: int
     placement: Placement
-    sessions: Sequence[Session]
-    models: Sequence[Model]
-    leaving: Sequence[Leaving] = ()
+    sessions: Sequence[SessionRecord]
+    models: Sequence[ModelRecord]
+    leaving: Sequence[DeletedModel] = ()
     locks: Locks = NO_LOCKS
 
 
@@ -63,9 +63,9 @@ def write(
     next_model: int,
     next_session: int,
     placement: Placement,
-    sessions: Iterable[Session],
-    models: Iterable[Model],
-    leaving: Iterable[Leaving] = (),
+    sessions: Iterable[SessionRecord],
+    models: Iterable[ModelRecord],
+    leaving: Iterable[DeletedModel] = (),
     locks: Locks = NO_LOCKS,
 ) -> Iterator[Payload]:
     """Chunks of at most a record more than CHUNK_BYTES."""
@@ -118,7 +118,7 @@ def write(
         yield bytes(chunk)
 
 
-def read(chunks: Iterable[Payload]) -> Contents:
+def read(chunks: Iterable[Payload]) -> CatalogueContents:
     """Raises `UnknownFormat`: the files' CRCs were right, so what can't be read is not damage."""
     records = _records(chunks)
     first = next(records, None)
@@ -127,16 +127,16 @@ def read(chunks: Iterable[Payload]) -> Contents:
     header = first.header
     if header.format not in READABLE:
         raise UnknownFormat(f"a catalogue's snapshot of format {header.format}; this build reads {READABLE}")
-    nodes: list[Node] = []
-    sessions: list[Session] = []
-    models: list[Model] = []
+    nodes: list[NodeRecord] = []
+    sessions: list[SessionRecord] = []
+    models: list[ModelRecord] = []
     moves: list[Move] = []
     leftovers: list[Leftover] = []
     next_replica: dict[GroupId, int] = {}
-    groups: dict[GroupId, Members] = {}
-    leaving: list[Leaving] = []
+    groups: dict[GroupId, GroupMembers] = {}
+    leaving: list[DeletedModel] = []
     tokens: dict[str, AccessToken] = {}
-    queues: dict[str, list[Claim]] = {}
+    queues: dict[str, list[QueueEntry]] = {}
     barriers: dict[str, PassBarrier] = {}
     for record in records:
         match record.WhichOneof("kind"):
@@ -148,7 +148,7 @@ def read(chunks: Iterable[Payload]) -> Contents:
                 models.append(_to_model(record.model))
             case "leaving":
                 gone = record.leaving
-                leaving.append(Leaving(gone.model, gone.generation, frozenset(gone.groups)))
+                leaving.append(DeletedModel(gone.model, gone.generation, frozenset(gone.groups)))
             case "move":
                 moves.append(protos.to_move(record.move))
             case "leftover":
@@ -161,7 +161,7 @@ def read(chunks: Iterable[Payload]) -> Contents:
             case "token":
                 tokens[record.token.token] = protos.to_token(record.token)
             case "claim":
-                queues.setdefault(record.claim.name, []).append(messages.read(Claim, record.claim))
+                queues.setdefault(record.claim.name, []).append(messages.read(QueueEntry, record.claim))
             case "barrier":
                 barriers[record.barrier.name] = messages.read(PassBarrier, record.barrier)
             case kind:
@@ -176,7 +176,7 @@ def read(chunks: Iterable[Payload]) -> Contents:
         directory=header.directory or 1,
         tokens=tokens,
     )
-    return Contents(
+    return CatalogueContents(
         next_model=header.next_model,
         next_session=header.next_session,
         placement=placement,
@@ -206,7 +206,7 @@ def _records(chunks: Iterable[Payload]) -> Iterator[pb.CatalogueRecord]:
         raise UnknownFormat(f"{len(held)} bytes behind the last record")
 
 
-def _from_session(session: Session) -> pb.SessionRecord:
+def _from_session(session: SessionRecord) -> pb.SessionRecord:
     return pb.SessionRecord(
         session=session.session,
         client=session.client,
@@ -217,8 +217,8 @@ def _from_session(session: Session) -> pb.SessionRecord:
     )
 
 
-def _to_session(record: pb.SessionRecord) -> Session:
-    return Session(
+def _to_session(record: pb.SessionRecord) -> SessionRecord:
+    return SessionRecord(
         session=record.session,
         client=record.client,
         secret_digest=record.secret_digest,
@@ -228,7 +228,7 @@ def _to_session(record: pb.SessionRecord) -> Session:
     )
 
 
-def _from_answer(answer: Answer) -> pb.CatalogueResult:
+def _from_answer(answer: CommandResult) -> pb.CatalogueResult:
     return pb.CatalogueResult(
         ok=answer.ok,
         reason=answer.reason,
@@ -239,8 +239,8 @@ def _from_answer(answer: Answer) -> pb.CatalogueResult:
     )
 
 
-def _to_answer(result: pb.CatalogueResult) -> Answer:
-    return Answer(
+def _to_answer(result: pb.CatalogueResult) -> CommandResult:
+    return CommandResult(
         ok=result.ok,
         reason=result.reason,
         message=result.message,
@@ -250,7 +250,7 @@ def _to_answer(result: pb.CatalogueResult) -> Answer:
     )
 
 
-def _from_model(model: Model) -> pb.ModelRecord:
+def _from_model(model: ModelRecord) -> pb.ModelRecord:
     return pb.ModelRecord(
         description=protos.from_model(model),
         created=sorted(model.created),
@@ -261,9 +261,9 @@ def _from_model(model: Model) -> pb.ModelRecord:
     )
 
 
-def _to_model(record: pb.ModelRecord) -> Model:
+def _to_model(record: pb.ModelRecord) -> ModelRecord:
     description = record.description
-    return Model(
+    return ModelRecord(
         model=description.model,
         generation=description.generation,
         spec=spec_from_proto(description.spec),
@@ -285,19 +285,19 @@ def _to_model(record: pb.ModelRecord) -> Model:
     )
 
 
-def _from_loaded(loaded: Loaded | None) -> pb.LoadedRecord | None:
+def _from_loaded(loaded: CheckpointOrigin | None) -> pb.LoadedRecord | None:
     return None if loaded is None else pb.LoadedRecord(step=loaded.step, rates=protos.from_rates(loaded.rates))
 
 
-def _to_loaded(record: pb.LoadedRecord) -> Loaded:
-    return Loaded(record.step, protos.to_rates(record.rates))
+def _to_loaded(record: pb.LoadedRecord) -> CheckpointOrigin:
+    return CheckpointOrigin(record.step, protos.to_rates(record.rates))
 
 
-def _from_pin(pin: Pin | None) -> pb.PinRecord | None:
+def _from_pin(pin: PinRecord | None) -> pb.PinRecord | None:
     if pin is None:
         return None
     return pb.PinRecord(number=pin.number, step=pin.step, session=pin.session, stage=int(pin.stage))
 
 
-def _to_pin(record: pb.PinRecord) -> Pin:
-    return Pin(record.number, record.step, record.session, PinStage(record.stage))
+def _to_pin(record: pb.PinRecord) -> PinRecord:
+    return PinRecord(record.number, record.step, record.session, PinStage(record.stage))

@@ -13,9 +13,9 @@ from typing import TypeAlias
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.model.spec import Mode, ModelSpec
-from paramserver.server.shard.commands import Loaded
+from paramserver.server.shard.commands import CheckpointOrigin
 from paramserver.wire.block_runs import Runs, shard_blocks
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 
 ModelId: TypeAlias = int
 SessionId: TypeAlias = int
@@ -39,7 +39,7 @@ class NodeState(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class NodeRecord:
     """A member of the cluster. `node_uuid`: 16 bytes, of its data folder. `then_remove`: remove it once it is
     drained."""
 
@@ -51,7 +51,7 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class Shard:
+class ShardRecord:
     """The blocks of a model that `group` stores. `stride` is 0 unless the model is striped."""
 
     group: GroupId
@@ -82,7 +82,7 @@ class InitializationLease:
     session: SessionId = 0
 
 
-class Role(IntEnum):
+class TokenRole(IntEnum):
     """What whoever shows a token may do; each may do what those before may."""
 
     READER = 1
@@ -97,7 +97,7 @@ class AccessToken:
 
     token: str
     digest: bytes
-    role: Role
+    role: TokenRole
     models: str = ""
     ends_s: int = 0
 
@@ -134,7 +134,7 @@ class PinStage(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Pin:
+class PinRecord:
     """Version `step` of a whole model is kept for `session`. Numbers count up from 1 for each model."""
 
     number: int
@@ -144,7 +144,7 @@ class Pin:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class PublishedVersion:
+class VersionRecord:
     """Weights that readers may pull. Ordered by (epoch, version); only a rollback or a new layout raises the epoch."""
 
     epoch: int
@@ -179,7 +179,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class RoundRecord:
     """A round's roster, in order of ranks, and who held a place and was not ready. `view`: its number. `before`: blocks
     that had had the round under an earlier roster."""
 
@@ -191,7 +191,7 @@ class Round:
 
 
 @dataclass(frozen=True, slots=True)
-class Leaving:
+class DeletedModel:
     """A deleted model, and the groups that have not dropped it yet."""
 
     model: ModelId
@@ -200,16 +200,16 @@ class Leaving:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Model:
+class ModelRecord:
     """`created`: groups that have confirmed their shard; the model is complete when all have. `open`: decided here; the
     data groups follow."""
 
     model: ModelId
     generation: int
     spec: ModelSpec
-    shards: tuple[Shard, ...]
+    shards: tuple[ShardRecord, ...]
     placement_epoch: int
-    view: View
+    view: RankView
     leases: tuple[Lease, ...]
     created: frozenset[GroupId] = frozenset()
     open: bool = False
@@ -217,15 +217,15 @@ class Model:
     rates: tuple[RateChange, ...] = ()
     """The latest changes, in the order of their requests. Only the last one may be under way."""
 
-    pin: Pin | None = None
+    pin: PinRecord | None = None
     """The latest pin."""
-    loaded: Loaded | None = None
+    loaded: CheckpointOrigin | None = None
     """None: its values are initial ones."""
-    published: tuple[PublishedVersion, ...] = ()
+    published: tuple[VersionRecord, ...] = ()
     """Of a model of mode PUBLISHED: the versions that are kept, in ascending order. The last one is the head."""
     rollbacks: int = 0
     """How often `published` went back, or that of another part of the same whole."""
-    rounds: tuple[Round, ...] = ()
+    rounds: tuple[RoundRecord, ...] = ()
     """The latest. One whose roster was made again stands there once for each."""
 
     @property
@@ -239,7 +239,7 @@ class Model:
         return self.loaded is not None and self.spec.mode is Mode.PUBLISHED
 
     @property
-    def pinned(self) -> Pin | None:
+    def pinned(self) -> PinRecord | None:
         return self.pin if self.pin is not None and self.pin.stage is not PinStage.ENDED else None
 
     @property
@@ -262,5 +262,5 @@ class Model:
     def striped(self) -> bool:
         return any(shard.stride for shard in self.shards)
 
-    def shard_of(self, group: GroupId) -> Shard | None:
+    def shard_of(self, group: GroupId) -> ShardRecord | None:
         return next((shard for shard in self.shards if shard.group == group), None)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from paramserver.model.runs import fragmented_runs
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import rests_on, whole_name
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.history import WINDOW_S, History
 from paramserver.server.observe.incidents import Incidents
 from paramserver.server.observe.load import Load
@@ -44,7 +44,7 @@ class Contribution:
         *,
         groups: Groups,
         shards: Callable[[], Iterable[Shard]],
-        catalogue: Callable[[], Iterable[Model]],
+        catalogue: Callable[[], Iterable[ModelRecord]],
         gauges: Callable[[], Mapping[str, float]],
         load: Load,
         steps: StepFigures,
@@ -96,7 +96,7 @@ class Contribution:
             status.progress.append(self._progress(model, models[model]))
         status.uses.extend(islice(self._uses(), USES_MAX))
 
-    def _published(self) -> list[Model]:
+    def _published(self) -> list[ModelRecord]:
         return [one for one in list(self._catalogue()) if one.spec.mode is Mode.PUBLISHED and not one.holds_version]
 
     def _models(self) -> dict[int, _Local]:
@@ -140,7 +140,7 @@ class Contribution:
 
     def _uses(self) -> Iterator[pb.ModelUse]:
         """Newest first."""
-        parts: dict[str, list[Model]] = {}
+        parts: dict[str, list[ModelRecord]] = {}
         for one in self._published():
             if (whole := whole_name(one.spec.name)) != one.spec.name:
                 parts.setdefault(whole, []).append(one)
@@ -155,7 +155,7 @@ class Contribution:
             )
 
 
-def _versions(model: Model, parts: list[Model]) -> Iterator[pb.VersionSize]:
+def _versions(model: ModelRecord, parts: list[ModelRecord]) -> Iterator[pb.VersionSize]:
     """The versions that a subscriber can pull, newest first. One that has parts is only a list of their digests."""
     for at, one in reversed(list(enumerate(model.published))):
         if rests_on(model.published, at) is not None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from paramserver.model.spec import Mode
 from paramserver.model.versions import may_be_published
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.lag import STEPS_MS
 from paramserver.server.observe.load import Load
@@ -57,7 +57,7 @@ class Metrics:
         load: Load,
         steps: StepFigures,
         disk: DiskSpace,
-        catalogue: Callable[[], Iterable[Model]] = tuple,
+        catalogue: Callable[[], Iterable[ModelRecord]] = tuple,
         groups: Collection[int] = (),
         nodes: Collection[int] = (),
     ) -> None:
@@ -235,7 +235,7 @@ def _tables(groups: Iterable[pb.GroupState]) -> Iterator[Metric]:
     yield _counter("table_dropped_gradients", "Gradients of keys that got no row.", [*labels, "reason"], dropped)
 
 
-def _rounds(models: Iterable[Model]) -> Iterator[Metric]:
+def _rounds(models: Iterable[ModelRecord]) -> Iterator[Metric]:
     newest = sorted((model for model in models if model.rounds), key=lambda model: model.model)[-MODELS_MAX:]
     latest = {model.spec.name: model.rounds[-1] for model in newest}
     begun = {name: one.round + 1 for name, one in latest.items()}

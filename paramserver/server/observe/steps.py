@@ -13,7 +13,7 @@ from itertools import accumulate
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Committed, Outcome
-from paramserver.server.shard.spectator import Spectator
+from paramserver.server.shard.spectator import StepObserver
 from paramserver.v1 import paramserver_pb2 as pb
 
 MODELS_MAX = 256
@@ -39,7 +39,7 @@ class ModelWaits:
     ranks: dict[int, RankWaits] = field(default_factory=dict)
 
 
-class StepFigures(Spectator):
+class StepFigures(StepObserver):
     """Used on the host's thread only. `now_s`: a monotonic clock."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:

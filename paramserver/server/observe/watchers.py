@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from importlib import resources
 
 from paramserver.http import Answer, HttpServer, said
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.metrics import CONTENT_TYPE, Metrics
@@ -51,7 +51,7 @@ class Watchers:
         steps: StepFigures,
         disk: DiskSpace,
         names: Container[str],
-        catalogue: Callable[[], Iterable[Model]] = tuple,
+        catalogue: Callable[[], Iterable[ModelRecord]] = tuple,
     ) -> None:
         self._metrics = Metrics(
             status=status,

@@ -18,10 +18,10 @@ from paramserver.consensus.core.protocols import RAFT
 from paramserver.numerics import kernels
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.protos import from_lease, from_shard
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.load import Load
 from paramserver.server.rpc.backup import BackupService
-from paramserver.server.rpc.calls import Calls, Context
+from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.groups import Groups, Hosted, home_of
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
@@ -36,7 +36,7 @@ BLOCKS_MAX = 20_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
+class ServerInfo:
     """Of this server; fixed while its process runs."""
 
     node: int
@@ -55,7 +55,7 @@ class AdminService:
     def __init__(
         self,
         *,
-        identity: Identity,
+        identity: ServerInfo,
         groups: Groups,
         catalogue: CatalogueMachine | None,
         alarms: Callable[[], Iterable[str]],
@@ -86,7 +86,7 @@ class AdminService:
         self._picture = picture
         self._leaders = leaders
 
-    def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {"Status": calls.unary(pb.StatusRequest, self.status)}
         if self._reshape is not None:
             methods["Members"] = calls.unary(pb.MembersRequest, self._reshape.members)
@@ -250,7 +250,7 @@ def _blocks(machine: ShardMachine, blocks_max: int, only: int) -> Iterable[pb.Bl
             )
 
 
-def _model(model: Model) -> pb.ModelState:
+def _model(model: ModelRecord) -> pb.ModelState:
     return pb.ModelState(
         model=model.model,
         generation=model.generation,

@@ -32,7 +32,7 @@ class BeyondShare(Refusal):
     """The node has room, and this identity has its share of it. For clients it is as if the node were busy."""
 
 
-class Busy:
+class OverloadPolicy:
     """Makes a node's refusals, with a retry time that follows the load. Refused clients return after that time, so the
     longer it is, the fewer return each second. Once a second it is adjusted so that `refusals_per_s` do."""
 
@@ -62,10 +62,10 @@ class Busy:
         return self.refusal(message, hint="read responses as they arrive, or raise --reader-timeout-ms")
 
 
-class Places:
+class Quota:
     """A node's places of one kind, such as push streams. Used on the event loop only."""
 
-    def __init__(self, most: int, what: str, limits: Limits, busy: Busy) -> None:
+    def __init__(self, most: int, what: str, limits: Limits, busy: OverloadPolicy) -> None:
         """`what`: comes after their number in refusals."""
         self._most = most
         self._share = limits.share(most)
@@ -108,10 +108,10 @@ class Places:
 class Admission:
     """Used on the event loop only."""
 
-    def __init__(self, limits: Limits, busy: Busy | None = None) -> None:
-        busy = busy or Busy(limits)
-        self._calls = Places(limits.calls_max, "calls are served by this node", limits, busy)
-        self._connections = Places(limits.connections_max, "connections are served by this node", limits, busy)
+    def __init__(self, limits: Limits, busy: OverloadPolicy | None = None) -> None:
+        busy = busy or OverloadPolicy(limits)
+        self._calls = Quota(limits.calls_max, "calls are served by this node", limits, busy)
+        self._connections = Quota(limits.connections_max, "connections are served by this node", limits, busy)
         self._of: Counter[str] = Counter()
         """Calls by connection."""
         self._owners: dict[str, str] = {}

@@ -18,8 +18,8 @@ from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.commands import history_of
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.sessions import Caller
-from paramserver.server.catalogue.state import AccessToken, Role
+from paramserver.server.catalogue.sessions import SessionProof
+from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.known_answers import CUT, RESTORED
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.locks import LocksService
@@ -50,7 +50,7 @@ class BackupService:
 
     async def _cut(self, request: pb.BackupRequest) -> pb.BackupResponse:
         self._check_known(CUT)
-        cut = await self._leader.cut(Caller(request.session, 0, hashlib.sha256(request.secret).digest()))
+        cut = await self._leader.cut(SessionProof(request.session, 0, hashlib.sha256(request.secret).digest()))
         response = pb.BackupResponse(tokens=map(protos.from_token, cut.tokens), lease_ms=self._leader.lease_ms)
         response.lock_token = self._machine.locks.last_token
         for number, model in cut.models.items():
@@ -112,7 +112,7 @@ class BackupService:
 
 
 def _administers(token: AccessToken) -> bool:
-    return token.role is Role.ADMIN and not token.ends_s
+    return token.role is TokenRole.ADMIN and not token.ends_s
 
 
 def _read(message: pb.AccessToken) -> AccessToken:

@@ -66,7 +66,7 @@ def status_code(refusal: Refusal) -> grpc.StatusCode:
     return grpc.StatusCode[refusal.code]
 
 
-class Calls:
+class MethodHandlers:
     """Makes method handlers. `counters` counts refusals by reason. `admission`: bounds the calls; None: all are served.
     `part_ms`: how long the end of a stream may stay unread. `check`: refuses calls for other clusters; None: no
     check."""

@@ -22,15 +22,15 @@ from paramserver.server.catalogue.commands import PublishVersion, RollBack
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
-from paramserver.server.catalogue.sessions import Caller
-from paramserver.server.catalogue.state import Member, Model, Node, Role
+from paramserver.server.catalogue.sessions import SessionProof
+from paramserver.server.catalogue.state import Member, ModelRecord, NodeRecord, TokenRole
 from paramserver.server.messages import read
-from paramserver.server.rpc.calls import Calls, Context, Unary
+from paramserver.server.rpc.calls import Context, MethodHandlers, Unary
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.security.tokens import CALLER, check_model, forbidden, limited
-from paramserver.server.shard.commands import Loaded
+from paramserver.server.shard.commands import CheckpointOrigin
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import check_spec_size, valid_spec_from_proto, view_to_proto
 
@@ -60,7 +60,7 @@ class CatalogueService:
         groups: Groups,
         cluster: bytes,
         zone: str = "",
-        members: Callable[[], Mapping[NodeId, Node]] = dict,
+        members: Callable[[], Mapping[NodeId, NodeRecord]] = dict,
         limits: Limits | None = None,
     ) -> None:
         self._leader = leader
@@ -71,7 +71,7 @@ class CatalogueService:
         self._members = members
         self._capacity = StreamCapacity(limits or Limits(), lambda group: [node for _, node in groups.places(group)])
 
-    def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {
             "DescribeCluster": calls.unary(pb.DescribeClusterRequest, self._describe_cluster),
             "OpenSession": calls.unary(pb.OpenSessionRequest, self._open_session),
@@ -126,7 +126,7 @@ class CatalogueService:
         """Workers may delete only models without values: their own unfinished load, a model that they hold the
         initialization lease of, and a published name without versions. Raises `Refusal`."""
         caller = CALLER.get()
-        if caller is None or caller.role is Role.ADMIN:
+        if caller is None or caller.role is TokenRole.ADMIN:
             return
         if request.model and not request.force:
             if request.loading:  # the state machine checks that this session is the one that loads it
@@ -145,7 +145,7 @@ class CatalogueService:
         if self._machine is not None and self._machine.placement.directory >= self._groups.directory:
             registered.update(self._machine.nodes)
         nodes = [
-            self._groups.found(registered.get(node, Node(node, address, b"")))
+            self._groups.found(registered.get(node, NodeRecord(node, address, b"")))
             for node, address in sorted(self._groups.addresses.items())
         ]
         groups = []
@@ -187,7 +187,7 @@ class CatalogueService:
 
     async def _load_model(self, request: pb.LoadModelRequest, context: Context) -> pb.LoadModelResponse:
         caller = _caller(request.session, request.sequence, request.secret)
-        loaded = Loaded(request.step, protos.to_rates(request.rates))
+        loaded = CheckpointOrigin(request.step, protos.to_rates(request.rates))
         model = await self._leader.lifecycle.load_model(
             caller, await _spec(request.spec), loaded, stripes=request.stripes, shifts=request.shifts
         )
@@ -331,7 +331,7 @@ class CatalogueService:
         )
 
 
-def _summary(model: Model) -> pb.ModelSummary:
+def _summary(model: ModelRecord) -> pb.ModelSummary:
     return pb.ModelSummary(
         model=model.model,
         generation=model.generation,
@@ -351,9 +351,9 @@ async def _spec(message: pb.ModelSpec) -> ModelSpec:
     return valid_spec_from_proto(message)
 
 
-def _caller(session: int, sequence: int, secret: bytes) -> Caller:
+def _caller(session: int, sequence: int, secret: bytes) -> SessionProof:
     _length("secret", secret, *SECRET_BYTES)
-    return Caller(session, sequence, hashlib.sha256(secret).digest())
+    return SessionProof(session, sequence, hashlib.sha256(secret).digest())
 
 
 def _length(field: str, value: bytes, least: int, most: int) -> None:

@@ -28,16 +28,16 @@ from paramserver.net.lanes import VERSION as LANE_VERSION
 from paramserver.net.lanes import Lane, decode_answer, encode_offer
 from paramserver.numerics.codecs import Codec
 from paramserver.server.observe.load import Load, StreamLoad
-from paramserver.server.rpc.admission import Busy, Places
-from paramserver.server.rpc.calls import Calls, Context
+from paramserver.server.rpc.admission import OverloadPolicy, Quota
+from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.lanes import LaneListener, PushLane
 from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.outbox import Outbox
-from paramserver.server.rpc.pull import Puller, Wanted, checked
-from paramserver.server.rpc.pull_lanes import PullLanes, Replies
+from paramserver.server.rpc.outbox import StreamOutbox
+from paramserver.server.rpc.pull import PullRequirement, PullService, checked
+from paramserver.server.rpc.pull_lanes import PullResponses, ServedPullLanes
 from paramserver.server.rpc.rank_values import RankValuesService
-from paramserver.server.rpc.read_budget import Held, NoRoom, WritingRoom
+from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom
 from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, load_rows
 from paramserver.server.rpc.turns import Turns
 from paramserver.server.security.tokens import check_model, limited
@@ -58,7 +58,7 @@ PULL_BLOCK_BYTES = 6
 
 WAIT = BlockFrame(block=0, step=0, version=0, status=BlockStatus.WAIT)
 
-Open: TypeAlias = Callable[[ShardLeader, Hello, Outbox], Stream]
+Open: TypeAlias = Callable[[ShardLeader, Hello, StreamOutbox], Stream]
 
 
 class DataService:
@@ -69,10 +69,10 @@ class DataService:
         *,
         leaders: Mapping[GroupId, ShardLeader],
         groups: Groups,
-        puller: Puller,
+        puller: PullService,
         cluster: bytes,
         limits: Limits | None = None,
-        busy: Busy | None = None,
+        busy: OverloadPolicy | None = None,
         load: Load | None = None,
         lanes: LaneListener | None = None,
         post: PostLetter | None = None,
@@ -84,8 +84,8 @@ class DataService:
         self._puller = puller
         self._cluster = cluster
         self._limits = limits or Limits()
-        self._busy = busy or Busy(self._limits)
-        self._held = Held(self._limits.replies_bytes_max)
+        self._busy = busy or OverloadPolicy(self._limits)
+        self._held = RetainedBuffers(self._limits.replies_bytes_max)
         self._writing = WritingRoom(
             self._limits.pulls_bytes_max,
             timeout_ms=self._limits.reader_timeout_ms,
@@ -95,16 +95,16 @@ class DataService:
         self._load = load or Load()
         self._lanes = lanes
         self._post = post or Mailbox(lambda read: read()).post
-        self._pull_lanes = PullLanes(lanes, self._post) if lanes is not None else None
+        self._pull_lanes = ServedPullLanes(lanes, self._post) if lanes is not None else None
         limits = self._limits
-        self.streams = Places(limits.streams_max, "push streams are open at this node", limits, self._busy)
-        self.initial_streams = Places(
+        self.streams = Quota(limits.streams_max, "push streams are open at this node", limits, self._busy)
+        self.initial_streams = Quota(
             limits.initial_streams_max, "models are given values at this node", limits, self._busy
         )
         self.bare_replies = 0
         """Replies sent without their weights, because too much was waiting."""
 
-    def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {
             "PushPull": calls.stream(self._push_pull),
             "Initialize": calls.stream(self._initialize),
@@ -148,7 +148,7 @@ class DataService:
             await self._stream(context, hello, lambda leader, hello, outbox: leader.open_initialization(hello, outbox))
 
     async def _stream(self, context: Context, hello: Hello, opened: Open) -> None:
-        outbox = Outbox(self._held, self._limits)
+        outbox = StreamOutbox(self._held, self._limits)
         try:
             stream = opened(self._leader(hello.group), hello, outbox)
         except Refusal as refusal:
@@ -190,7 +190,7 @@ class DataService:
         finally:
             self._lanes.withdraw(offer)
 
-    async def _serve_lane(self, lane: Lane, stream: Stream, outbox: Outbox, load: StreamLoad) -> None:
+    async def _serve_lane(self, lane: Lane, stream: Stream, outbox: StreamOutbox, load: StreamLoad) -> None:
         assert self._lanes is not None
         self._lanes.open += 1
         try:
@@ -257,7 +257,7 @@ class DataService:
         self._check_model(group, model)
         return self._leader(group, "group")
 
-    async def _read(self, context: Context, stream: Stream, outbox: Outbox, load: StreamLoad) -> None:
+    async def _read(self, context: Context, stream: Stream, outbox: StreamOutbox, load: StreamLoad) -> None:
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 frame = decode_push(data)
@@ -279,7 +279,7 @@ class DataService:
             log.exception("reading a push stream failed")
             outbox.end(Refusal(Reason.INTERNAL, "this is a bug in the server; see its log"))
 
-    async def _write(self, context: Context, outbox: Outbox, load: StreamLoad) -> None:
+    async def _write(self, context: Context, outbox: StreamOutbox, load: StreamLoad) -> None:
         while True:
             while (frame := outbox.next()) is not None:
                 try:
@@ -320,7 +320,7 @@ class DataService:
         if len(request.blocks) > self._limits.pull_blocks_max:
             raise invalid("blocks", f"at most {self._limits.pull_blocks_max}", f"{len(request.blocks)} of them")
         wanted = checked(
-            Wanted(
+            PullRequirement(
                 group=request.group,
                 model=request.model,
                 generation=request.generation,
@@ -341,7 +341,7 @@ class DataService:
         place = self._turns.join() if request.patient else None
         async with (
             contextlib.aclosing(self._puller.frames(wanted, context.time_remaining())) as frames,
-            Replies(request, context, self._pull_lanes) as replies,
+            PullResponses(request, context, self._pull_lanes) as replies,
         ):
             async for frame in frames:
                 await replies.begin()
@@ -359,7 +359,7 @@ class DataService:
         try:
             async with (
                 contextlib.aclosing(lookup.frames(context.time_remaining())) as frames,
-                Replies(request, context, self._pull_lanes) as replies,
+                PullResponses(request, context, self._pull_lanes) as replies,
             ):
                 async for frame in frames:
                     await replies.begin()
@@ -371,14 +371,14 @@ class DataService:
         except NoRoom:
             raise self._busy.refusal("limit reached for rows queued for lookups (--pulls-bytes-max)") from None
 
-    async def _write_wait(self, replies: Replies) -> None:
+    async def _write_wait(self, replies: PullResponses) -> None:
         try:
             async with self._writing.write():
                 await replies.write(WAIT)
         except TimeoutError:
             raise self._busy.not_reading(self._limits.reader_patience_ms) from None
 
-    async def _write_pulled(self, wanted: Wanted, frame: BlockFrame, replies: Replies) -> None:
+    async def _write_pulled(self, wanted: PullRequirement, frame: BlockFrame, replies: PullResponses) -> None:
         # Only groups hosted here get this far, so the number of counters is bounded. Count before the write: a client
         # that has everything may cancel in the middle of the last one.
         self._load.stream(wanted.group, wanted.model).pulled(len(frame.payload))

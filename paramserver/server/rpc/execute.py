@@ -19,7 +19,7 @@ from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.rpc.calls import Calls, Context
+from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.groups import Groups, propose
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.shard import commands, results
@@ -46,7 +46,7 @@ class InternalService:
         self._cluster = cluster
         self._orders = orders
 
-    def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {"Execute": calls.unary(pb.ExecuteRequest, self._execute)}
         if self._orders is not None:
             methods["Order"] = calls.unary(pb.OrderRequest, self._orders)

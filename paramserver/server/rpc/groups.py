@@ -19,8 +19,8 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Outcome
-from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Members
-from paramserver.server.catalogue.state import Node, NodeState
+from paramserver.server.catalogue.placement.records import FIRST_REPLICA, GroupMembers
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.rpc.futures import result_of
 
 
@@ -47,14 +47,14 @@ class Groups:
         self.hosted: dict[GroupId, Hosted] = {}
         self.directory = 0
         """Version of group 0's directory of nodes and members; 0: none yet."""
-        self.nodes: dict[NodeId, Node] = {}
+        self.nodes: dict[NodeId, NodeRecord] = {}
         """From group 0's directory."""
         self.moved: dict[NodeId, tuple[bytes, str]] = {}
         """(data folder, address) of nodes that have moved, until group 0 has their new address on record."""
-        self._members: Mapping[GroupId, Members] = {}
+        self._members: Mapping[GroupId, GroupMembers] = {}
         self._announced: dict[GroupId, tuple[int, NodeId]] = {}
 
-    def told(self, version: int, nodes: Iterable[Node], members: Mapping[GroupId, Members]) -> bool:
+    def told(self, version: int, nodes: Iterable[NodeRecord], members: Mapping[GroupId, GroupMembers]) -> bool:
         """Take over group 0's directory. False if a newer one is known."""
         if version < self.directory:
             return False
@@ -74,7 +74,7 @@ class Groups:
                 self.addresses[node.node] = node.address
         return True
 
-    def found(self, node: Node) -> Node:
+    def found(self, node: NodeRecord) -> NodeRecord:
         """The node as group 0 has it on record, with the address where it is now."""
         uuid, address = self.moved.get(node.node, (b"", ""))
         # While a cluster starts, the folders of its nodes are not known yet: no folder is not the same folder.

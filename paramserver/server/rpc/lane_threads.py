@@ -28,7 +28,7 @@ only one, because there may be thousands of them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Callbacks:
+class LaneCallbacks:
     """As in `lanes.LaneThreads`, except that none of them may block."""
 
     received: Callable[[bytes, memoryview], None]
@@ -36,7 +36,7 @@ class Callbacks:
     ended: Callable[[Exception | None], None]
 
 
-class Carrier(Protocol):
+class LaneTransport(Protocol):
     """Sends and receives the frames of one lane. Its methods return at once."""
 
     def start(self) -> None: ...
@@ -60,7 +60,7 @@ class LaneThreadPool:
         self._pollers: list[_Poller] = []
         self._turns = cycle(range(POLLERS))
 
-    def carrier(self, lane: lanes.Lane, callbacks: Callbacks) -> Carrier:
+    def carrier(self, lane: lanes.Lane, callbacks: LaneCallbacks) -> LaneTransport:
         if self._dedicated < self._dedicated_max:
             self._dedicated += 1
             return _Dedicated(lane, callbacks, self._freed)
@@ -78,7 +78,7 @@ class LaneThreadPool:
 
 
 class _Dedicated(lanes.LaneThreads):
-    def __init__(self, lane: lanes.Lane, callbacks: Callbacks, freed: Callable[[], None]) -> None:
+    def __init__(self, lane: lanes.Lane, callbacks: LaneCallbacks, freed: Callable[[], None]) -> None:
         super().__init__(lane, received=self._deliver, sent=callbacks.sent, ended=callbacks.ended)
         self._callbacks = callbacks
         self._freed = freed
@@ -142,7 +142,7 @@ class _Stall:
 class _Shared:
     """A lane on a poller. All private methods run on the poller's thread."""
 
-    def __init__(self, lane: lanes.Lane, callbacks: Callbacks, poller: _Poller) -> None:
+    def __init__(self, lane: lanes.Lane, callbacks: LaneCallbacks, poller: _Poller) -> None:
         self._lane = lane
         self._socket = lane.connection
         self._descriptor = self._socket.fileno()

@@ -4,7 +4,7 @@ Owns the listening socket, the keys that were offered and not yet used, and the 
 Invariants: a connection becomes a lane only with a key that an authenticated call was given, once and in time; any
 other connection is closed and counted, and delays nobody; a host that opens many loses its own first; the event loop
 handles references to frames and never copies their bytes; few frames of a lane are received and not admitted
-(`lane_threads.py`), and `Outbox` bounds its replies.
+(`lane_threads.py`), and `StreamOutbox` bounds its replies.
 Must not know: sums, versions, gRPC.
 """
 
@@ -27,8 +27,8 @@ from paramserver.consensus.transport.addresses import listening, places
 from paramserver.net import lanes
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
-from paramserver.server.rpc.lane_threads import Callbacks, LaneThreadPool
-from paramserver.server.rpc.outbox import Outbox
+from paramserver.server.rpc.lane_threads import LaneCallbacks, LaneThreadPool
+from paramserver.server.rpc.outbox import StreamOutbox
 from paramserver.server.shard.streams import ArrivedFrames, Stream
 from paramserver.wire.frames import PushFrame, block_header, join_push
 
@@ -46,7 +46,7 @@ ACCEPT_PAUSE_S = 1.0
 
 
 @dataclass(slots=True)
-class Unknown:
+class UnidentifiedConnection:
     """A connection that has not sent a key yet."""
 
     host: str
@@ -82,7 +82,7 @@ class LaneListener:
         self._socket: socket.socket | None = None
         self.port = 0
         self._offered: dict[bytes, asyncio.Future[lanes.Lane]] = {}
-        self._unknown: dict[socket.socket, Unknown] = {}
+        self._unknown: dict[socket.socket, UnidentifiedConnection] = {}
         self._pause: asyncio.TimerHandle | None = None
         self.open = 0
         """Lanes that are in use."""
@@ -111,15 +111,15 @@ class LaneListener:
 
     # --- offers
 
-    def offer(self) -> lanes.Offer | None:
+    def offer(self) -> lanes.LaneOffer | None:
         """Offer a lane to the client that sends this key. None at the bound."""
         if self._socket is None or self.open + len(self._offered) >= self.lanes_max:
             return None
-        offer = lanes.Offer(self.port, secrets.token_bytes(lanes.KEY_BYTES))
+        offer = lanes.LaneOffer(self.port, secrets.token_bytes(lanes.KEY_BYTES))
         self._offered[offer.key] = asyncio.get_running_loop().create_future()
         return offer
 
-    def withdraw(self, offer: lanes.Offer) -> None:
+    def withdraw(self, offer: lanes.LaneOffer) -> None:
         """Make the key invalid."""
         waiting = self._offered.pop(offer.key, None)
         if waiting is not None:
@@ -127,7 +127,7 @@ class LaneListener:
                 waiting.result().close()
             waiting.cancel()
 
-    async def opened(self, offer: lanes.Offer) -> lanes.Lane:
+    async def opened(self, offer: lanes.LaneOffer) -> lanes.Lane:
         """Wait for the lane that the client says it has opened. Raises `Refusal`."""
         try:
             async with asyncio.timeout(KEY_LIFE_S):
@@ -179,7 +179,7 @@ class LaneListener:
         loop = asyncio.get_running_loop()
         if len(self._unknown) >= UNKNOWN_MAX:
             self._refuse(first_of_most({one: unknown.host for one, unknown in self._unknown.items()}))
-        self._unknown[connection] = Unknown(host, loop.call_later(KEY_LIFE_S, self._refuse, connection))
+        self._unknown[connection] = UnidentifiedConnection(host, loop.call_later(KEY_LIFE_S, self._refuse, connection))
         loop.add_reader(connection.fileno(), self._hello, connection)
         if getattr(connection, "pending", lambda: 0)():  # it came with the end of the handshake
             self._hello(connection)
@@ -228,7 +228,7 @@ class PushLane:
         self,
         lane: lanes.Lane,
         stream: Stream,
-        outbox: Outbox,
+        outbox: StreamOutbox,
         load: StreamLoad,
         *,
         threads: LaneThreadPool,
@@ -244,7 +244,9 @@ class PushLane:
         self._pressed = False
         """Whether the event loop is to be woken for each reply that was written. Otherwise it counts them when it has
         something else to do."""
-        self._threads = threads.carrier(lane, Callbacks(received=self._received, sent=self._sent, ended=self._ended))
+        self._threads = threads.carrier(
+            lane, LaneCallbacks(received=self._received, sent=self._sent, ended=self._ended)
+        )
         self._arrived = ArrivedFrames(
             stream,
             may=lambda: not self._closed and outbox.room.is_set(),

@@ -10,11 +10,11 @@ from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
 from paramserver.common.listing import listed
 from paramserver.common.names import composed, name_problems
 from paramserver.server.catalogue.leader import CatalogueLeader
-from paramserver.server.catalogue.locks.barriers import Arrival, Meeting
+from paramserver.server.catalogue.locks.barriers import Arrival, BarrierParties
 from paramserver.server.catalogue.locks.records import AcquireLock, RaiseLockToken
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.known_answers import LOCKS
-from paramserver.server.rpc.calls import Calls, Context
+from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.catalogue import _caller, _length
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import CALLER, forbidden
@@ -32,7 +32,7 @@ class LocksService:
         self._machine = machine
         self._wall = wall or ClusterClock()
 
-    def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {
             "Acquire": calls.unary(pb.AcquireLockRequest, self.acquire),
             "Renew": calls.unary(pb.RenewLockRequest, self.renew),
@@ -91,7 +91,7 @@ class LocksService:
                 lock.queue.add(client=one.client, token=one.token, ends_in_ms=self._leader.lock_leases.ends_in_ms(one))
         for name in sorted({*meetings, *list(locks.barriers)[-PASSED_LISTED_MAX:]}):
             passed = locks.barriers.get(name)
-            meeting = meetings.get(name) or Meeting(locks.barriers[name].parties)
+            meeting = meetings.get(name) or BarrierParties(locks.barriers[name].parties)
             barrier = response.barriers.add(name=name, parties=meeting.parties)
             if passed is not None:
                 barrier.passed_step = passed.step

@@ -17,7 +17,7 @@ from paramserver.consensus.core.protocols import RAFT
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import Placement
-from paramserver.server.catalogue.state import ModelId, Node, NodeState
+from paramserver.server.catalogue.state import ModelId, NodeRecord, NodeState
 from paramserver.server.rpc.execute import SERVICE
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
@@ -41,7 +41,7 @@ class GrpcNodeClient:
         *,
         term: int,
         cluster: bytes,
-        nodes: Callable[[], dict[NodeId, Node]],
+        nodes: Callable[[], dict[NodeId, NodeRecord]],
         own_status: Callable[[pb.StatusRequest], Awaitable[pb.NodeStatus]],
         own_order: Callable[[pb.OrderRequest], Awaitable[pb.OrderResponse]],
         protocol: str = RAFT,
@@ -57,7 +57,7 @@ class GrpcNodeClient:
 
     # --- looking
 
-    async def survey(self, nodes: Iterable[Node], groups: Iterable[GroupId]) -> Survey:
+    async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[GroupId]) -> Survey:
         asked = [node for node in nodes if node.state is not NodeState.REMOVED]
         found = await asyncio.gather(*(self._ask(node) for node in asked))
         answers = {node.node: status for node, status in zip(asked, found, strict=True) if status is not None}
@@ -130,7 +130,7 @@ class GrpcNodeClient:
             found.node, found.node_uuid, found.cluster, found.address, waiting, found.memory_capacity
         )
 
-    async def _ask(self, node: Node) -> pb.NodeStatus | None:
+    async def _ask(self, node: NodeRecord) -> pb.NodeStatus | None:
         """None: it does not answer, or somebody else does."""
         node = self._groups.found(node)
         request = pb.StatusRequest(brief=True)
@@ -146,7 +146,7 @@ class GrpcNodeClient:
 
     # --- ordering
 
-    async def tell(self, node: Node, placement: Placement) -> None:
+    async def tell(self, node: NodeRecord, placement: Placement) -> None:
         directory = protos.from_directory(placement)
         await self._order(Home(0, node.node, node.node_uuid, node.address), pb.OrderRequest(directory=directory))
 

@@ -14,17 +14,17 @@ from dataclasses import replace
 
 from paramserver.common.errors import Refusal
 from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.read_budget import Held
+from paramserver.server.rpc.read_budget import RetainedBuffers
 from paramserver.wire.frames import BlockFrame, BlockStatus
 
 REPLIES_MAX = 64
 """Replies of one stream that wait to be written. At the bound no more of its frames are read."""
 
 
-class Outbox:
+class StreamOutbox:
     """A stream's sink (`paramserver.server.shard.streams.Sink`)."""
 
-    def __init__(self, held: Held, limits: Limits) -> None:
+    def __init__(self, held: RetainedBuffers, limits: Limits) -> None:
         self.refusal: Refusal | None = None
         self.unanswered = 0
         """Frames offered and not replied to."""

@@ -19,7 +19,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import STEP_MAX
 from paramserver.numerics.codecs import Codec
-from paramserver.server.rpc.admission import Busy, Places
+from paramserver.server.rpc.admission import OverloadPolicy, Quota
 from paramserver.server.rpc.calls import SERVER_DEADLINE_MS
 from paramserver.server.rpc.freshness import Confirmation, Freshness
 from paramserver.server.rpc.futures import result_of
@@ -40,7 +40,7 @@ NOT_YET_MS = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
+class PullRequirement:
     """`exact`: exactly `version`; otherwise at least `version`, and as new as `linearizable` or `bounded_ms` demand.
     `blocks` empty: all blocks of the group. `if_newer_than`: send weights only of blocks above that version."""
 
@@ -75,7 +75,7 @@ class Wanted:
         )
 
 
-class Puller:
+class PullService:
     """`leaders`: of this node's data groups, led here or not."""
 
     def __init__(
@@ -84,10 +84,10 @@ class Puller:
         leaders: Mapping[GroupId, ShardLeader],
         freshness: Freshness,
         limits: Limits | None = None,
-        busy: Busy | None = None,
+        busy: OverloadPolicy | None = None,
     ) -> None:
         limits = limits or Limits()
-        self._places = Places(limits.pulls_max, "pulls are served by this node", limits, busy or Busy(limits))
+        self._places = Quota(limits.pulls_max, "pulls are served by this node", limits, busy or OverloadPolicy(limits))
         self._groups = groups
         self._leaders = leaders
         self._freshness = freshness
@@ -97,7 +97,7 @@ class Puller:
         """Served now."""
         return self._places.taken
 
-    async def frames(self, wanted: Wanted, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
+    async def frames(self, wanted: PullRequirement, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
         """The blocks in order, each as soon as it is there. Raises `Refusal`."""
         cap_s = SERVER_DEADLINE_MS / 1000
         deadline = _now_s() + (cap_s if time_left_s is None else min(time_left_s, cap_s))
@@ -144,7 +144,9 @@ class Puller:
             raise Refusal(Reason.DAMAGED, message, group=group)
         return replica
 
-    async def _confirmed(self, wanted: Wanted, known: Confirmation | None, deadline: float) -> Confirmation | None:
+    async def _confirmed(
+        self, wanted: PullRequirement, known: Confirmation | None, deadline: float
+    ) -> Confirmation | None:
         """Confirm that a block read now, without waiting in between, is new enough. None if any committed state will
         do."""
         group = wanted.group
@@ -160,7 +162,7 @@ class Puller:
         except TimeoutError:
             raise Refusal(Reason.DEADLINE, f"group {group}: this replica's state was not confirmed in time") from None
 
-    async def _all_blocks(self, replica: ShardLeader, wanted: Wanted, deadline: float) -> range:
+    async def _all_blocks(self, replica: ShardLeader, wanted: PullRequirement, deadline: float) -> range:
         """Every block of the model in this group, once this replica knows the model."""
         self._replica(wanted.group)  # It may have been deleted during a confirmation.
         machine = self._groups.hosted[wanted.group].machine
@@ -176,7 +178,7 @@ class Puller:
                 raise Refusal(Reason.NOT_READY, f"this replica has just learned of model {wanted.model}")
 
     async def _value(
-        self, replica: ShardLeader, wanted: Wanted, block: int, confirmed: Confirmation | None, deadline: float
+        self, replica: ShardLeader, wanted: PullRequirement, block: int, confirmed: Confirmation | None, deadline: float
     ) -> tuple[Value, Confirmation | None, int]:
         """The value, its confirmation, and its greatest possible age when it was read (0 if any committed state will
         do)."""
@@ -232,7 +234,7 @@ def _nothing() -> None:
     pass
 
 
-def checked(wanted: Wanted) -> Wanted:
+def checked(wanted: PullRequirement) -> PullRequirement:
     """Form of the request, before anything is looked up. Raises `Refusal` naming the field."""
     if wanted.version >= STEP_MAX:
         raise invalid("version", f"less than {STEP_MAX}", wanted.version)

@@ -17,7 +17,7 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.net import lanes
 from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.lane_threads import Callbacks, LaneThreadPool
+from paramserver.server.rpc.lane_threads import LaneCallbacks, LaneThreadPool
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
@@ -26,11 +26,16 @@ SHARE = 4
 """One in so many lanes of a node may be for pulls."""
 
 
-class PullLane:
+class ServedPullLane:
     """Used on the event loop. `post`: runs a function there. `ended`: told when no more can be sent."""
 
     def __init__(
-        self, lane: lanes.Lane, key: bytes, threads: LaneThreadPool, post: PostLetter, ended: Callable[[PullLane], None]
+        self,
+        lane: lanes.Lane,
+        key: bytes,
+        threads: LaneThreadPool,
+        post: PostLetter,
+        ended: Callable[[ServedPullLane], None],
     ) -> None:
         self.key = key
         self._post = post
@@ -38,7 +43,9 @@ class PullLane:
         self._problem: Exception | None = None
         self._over = False
         self._written = asyncio.Event()
-        self._threads = threads.carrier(lane, Callbacks(received=_nothing_comes, sent=self._sent, ended=self._ended))
+        self._threads = threads.carrier(
+            lane, LaneCallbacks(received=_nothing_comes, sent=self._sent, ended=self._ended)
+        )
         self._threads.start()
 
     async def write(self, frame: BlockFrame) -> None:
@@ -85,24 +92,24 @@ def _nothing_comes(header: bytes, payload: memoryview) -> None:
     raise invalid("lane", "nothing from a client that pulls", f"{len(header) + len(payload)} bytes")
 
 
-class PullLanes:
+class ServedPullLanes:
     """Used on the event loop only."""
 
     def __init__(self, listener: LaneListener, post: PostLetter) -> None:
         self._listener = listener
         self._post = post
         self._most = listener.lanes_max // SHARE
-        self._open: set[PullLane] = set()
-        self._idle: dict[bytes, PullLane] = {}
+        self._open: set[ServedPullLane] = set()
+        self._idle: dict[bytes, ServedPullLane] = {}
         """By key; the one that was used longest ago first."""
 
-    async def take(self, key: bytes, context: Context) -> PullLane | None:
+    async def take(self, key: bytes, context: Context) -> ServedPullLane | None:
         """The lane of that key, or one that the client opens now, told to the client as its first reply. None: there is
         none to spare. Raises `Refusal`."""
         lane = self._idle.pop(key, None)
         if lane is not None:
             try:
-                await context.write(lanes.encode_offer(lanes.Offer(self._listener.port, key)))
+                await context.write(lanes.encode_offer(lanes.LaneOffer(self._listener.port, key)))
             except BaseException:
                 lane.close()
                 raise
@@ -121,31 +128,33 @@ class PullLanes:
             raise Refusal(Reason.NOT_READY, refusal.message) from None  # another replica may be reached
         finally:
             self._listener.withdraw(offer)
-        lane = PullLane(opened, offer.key, self._listener.threads, self._post, self._ended)
+        lane = ServedPullLane(opened, offer.key, self._listener.threads, self._post, self._ended)
         self._open.add(lane)
         self._listener.open += 1
         return lane
 
-    def give_back(self, lane: PullLane) -> None:
+    def give_back(self, lane: ServedPullLane) -> None:
         """The client may use it for its next pull."""
         if lane in self._open:
             self._idle[lane.key] = lane
 
-    def _ended(self, lane: PullLane) -> None:
+    def _ended(self, lane: ServedPullLane) -> None:
         if lane in self._open:
             self._open.remove(lane)
             self._idle.pop(lane.key, None)
             self._listener.open -= 1
 
 
-class Replies:
+class PullResponses:
     """The way of one pull's frames to its client. `lanes` None: its call."""
 
-    def __init__(self, request: pb.PullRequest | pb.LookupRequest, context: Context, lanes: PullLanes | None) -> None:
+    def __init__(
+        self, request: pb.PullRequest | pb.LookupRequest, context: Context, lanes: ServedPullLanes | None
+    ) -> None:
         self._request = request
         self._context = context
         self._lanes = lanes if request.lane else None
-        self._lane: PullLane | None = None
+        self._lane: ServedPullLane | None = None
         self._begun = False
 
     async def begin(self) -> None:
@@ -161,7 +170,7 @@ class Replies:
         else:
             await self._context.write(encode_block(frame))
 
-    async def __aenter__(self) -> Replies:
+    async def __aenter__(self) -> PullResponses:
         return self
 
     async def __aexit__(

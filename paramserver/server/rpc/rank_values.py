@@ -25,7 +25,7 @@ from paramserver.server.shard.commands import Small, encode
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.masks import ranks_in
 from paramserver.server.shard.rank_values import AddGathered, PutState, order_of
-from paramserver.server.shard.results import Answer, RejectReason
+from paramserver.server.shard.results import RejectReason, StatusResult
 from paramserver.v1 import paramserver_pb2 as pb
 
 WAIT_MS_MAX = 10_000
@@ -118,7 +118,7 @@ async def commit(leader: ShardLeader, command: Small) -> None:
     if not isinstance(outcome, Committed):
         raise leader.not_leader()
     answer = outcome.result
-    if not isinstance(answer, Answer) or not answer.ok:
+    if not isinstance(answer, StatusResult) or not answer.ok:
         raise Refusal(_REASONS.get(answer.reason, Reason.INVALID), answer.message)
 
 

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator
 
 
-class Held:
+class RetainedBuffers:
     """Buffers held by reference."""
 
     __slots__ = ("_count", "bytes", "bytes_max", "bytes_most")

@@ -23,10 +23,10 @@ from paramserver.server.catalogue.placement.administration import (
     TransferTo,
 )
 from paramserver.server.catalogue.placement.observations import ObservedGroup
-from paramserver.server.catalogue.placement.planning import Progress
+from paramserver.server.catalogue.placement.planning import RebalanceProgress
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import NODES_MAX
-from paramserver.server.catalogue.sessions import Caller
+from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.config import split_address
 from paramserver.server.rpc.calls import Context
 from paramserver.v1 import paramserver_pb2 as pb
@@ -75,13 +75,13 @@ class ReshapeService:
         )
 
     async def reshape(self, request: pb.ReshapeRequest, context: Context = None) -> pb.ReshapeResponse:
-        caller = Caller(request.session, request.sequence, b"")
+        caller = SessionProof(request.session, request.sequence, b"")
         if not request.dry_run:
             if not SECRET_BYTES[0] <= len(request.secret) <= SECRET_BYTES[1]:
                 raise invalid("secret", f"{SECRET_BYTES[0]} to {SECRET_BYTES[1]} bytes", f"{len(request.secret)} bytes")
-            caller = Caller(request.session, request.sequence, hashlib.sha256(request.secret).digest())
+            caller = SessionProof(request.session, request.sequence, hashlib.sha256(request.secret).digest())
         shaped = await self._leader.reshape(caller, admin_request_of(request), dry_run=request.dry_run)
-        progress = shaped.plan.progress or Progress()
+        progress = shaped.plan.progress or RebalanceProgress()
         return pb.ReshapeResponse(
             steps=shaped.plan.steps,
             arithmetic=shaped.plan.arithmetic,

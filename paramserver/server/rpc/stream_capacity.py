@@ -13,7 +13,7 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
-from paramserver.server.catalogue.state import Model, ModelId
+from paramserver.server.catalogue.state import ModelId, ModelRecord
 from paramserver.server.rpc.admission import IDENTITY
 from paramserver.server.rpc.limits import Limits
 
@@ -36,7 +36,7 @@ class StreamCapacity:
             self._check(spec, _needed_ranks(spec), self._led(shards, data_groups))
 
     @contextlib.contextmanager
-    def claiming(self, model: Model, rank: int) -> Iterator[None]:
+    def claiming(self, model: ModelRecord, rank: int) -> Iterator[None]:
         """Surrounds a claim. Raises `Refusal` if the rank is one too many, in all or for the caller's identity."""
         identity = IDENTITY.get()
         if model.spec.mode is not Mode.PUBLISHED:

@@ -19,7 +19,7 @@ from paramserver.numerics.tables.keys import Hashes, check_hashes
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
-from paramserver.server.rpc.pull import Puller, Wanted, checked
+from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.rank_values import commit
 from paramserver.server.rpc.read_budget import WritingRoom
 from paramserver.server.shard.commands import LoadRows
@@ -72,12 +72,12 @@ class Lookup:
     """One call. The rows count toward `room` from before they are read until the last frame is written."""
 
     def __init__(
-        self, request: pb.LookupRequest, puller: Puller, replicas: Mapping[GroupId, ShardLeader], room: WritingRoom
+        self, request: pb.LookupRequest, puller: PullService, replicas: Mapping[GroupId, ShardLeader], room: WritingRoom
     ) -> None:
         which = request.WhichOneof("want")
         if which is None:
             raise invalid("want", "version or min_version", "neither")
-        wanted = Wanted(
+        wanted = PullRequirement(
             group=request.group,
             model=request.model,
             generation=request.generation,

@@ -11,7 +11,7 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.state import AccessToken, Role
+from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
@@ -44,7 +44,7 @@ class TokensService:
                 behind = await self._leader.change_token(made)
             case "revoke":
                 left = [token for token in known.values() if token.token != request.revoke.token]
-                if left and not any(token.role is Role.ADMIN and not token.ends_s for token in left):
+                if left and not any(token.role is TokenRole.ADMIN and not token.ends_s for token in left):
                     raise Refusal(
                         Reason.CONFLICT,
                         "cannot revoke the last non-expiring admin token while other tokens exist",
@@ -66,14 +66,14 @@ class TokensService:
             made: AccessToken = read(AccessToken, request.create)
         except ValueError:
             raise invalid("create.role", "1, 2 or 3", request.create.role) from None
-        if made.role is Role.ADMIN and made.models:
+        if made.role is TokenRole.ADMIN and made.models:
             raise Refusal(
                 Reason.INVALID,
                 "an admin token cannot be limited to some models, because it can create unlimited tokens",
                 field="create.models",
                 hint="omit --model, or use --role worker",
             )
-        if first and (made.role is not Role.ADMIN or request.life_s):
+        if first and (made.role is not TokenRole.ADMIN or request.life_s):
             raise Refusal(
                 Reason.CONFLICT,
                 "the first token must be a non-expiring admin token, because only admins can create more tokens",

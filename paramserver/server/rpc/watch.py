@@ -17,29 +17,29 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, GroupListener
-from paramserver.server.rpc.admission import Places
-from paramserver.server.rpc.calls import Calls, Context
+from paramserver.server.rpc.admission import Quota
+from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.v1 import paramserver_pb2 as pb
 
 SERVICE = "paramserver.v1.Watch"
 
 
 @dataclass(frozen=True, slots=True)
-class Leads:
+class LeadershipNotice:
     """This node leads `group` in `term` and serves."""
 
     group: GroupId
     term: int
 
 
-class Subscriber:
+class WatchStream:
     def __init__(self) -> None:
-        self.pending: dict[GroupId, Leads] = {}
+        self.pending: dict[GroupId, LeadershipNotice] = {}
         self.directory = 0
         """The version to announce; 0: none."""
         self.wake = asyncio.Event()
 
-    def put(self, leads: Leads) -> None:
+    def put(self, leads: LeadershipNotice) -> None:
         self.pending[leads.group] = leads
         self.wake.set()
 
@@ -48,20 +48,20 @@ class Subscriber:
         self.wake.set()
 
 
-class Board:
+class LeadershipBoard:
     """What this node leads now. `leading` and `deposed` come from the groups' listeners."""
 
     def __init__(self) -> None:
-        self._leads: dict[GroupId, Leads] = {}
+        self._leads: dict[GroupId, LeadershipNotice] = {}
         self.leaderships: Counter[GroupId] = Counter()
         """How often this node began to lead."""
         self._directory = 0
-        self._subscribers: dict[Subscriber, None] = {}
+        self._subscribers: dict[WatchStream, None] = {}
         """In the order in which they came."""
 
     def leading(self, group: GroupId, term: int) -> None:
         self.leaderships[group] += 1
-        leads = Leads(group, term)
+        leads = LeadershipNotice(group, term)
         self._leads[group] = leads
         for subscriber in self._subscribers:
             subscriber.put(leads)
@@ -76,8 +76,8 @@ class Board:
             for subscriber in self._subscribers:
                 subscriber.put_directory(version)
 
-    def subscribe(self) -> Subscriber:
-        subscriber = Subscriber()
+    def subscribe(self) -> WatchStream:
+        subscriber = WatchStream()
         for leads in self._leads.values():
             subscriber.put(leads)
         if self._directory:
@@ -85,17 +85,17 @@ class Board:
         self._subscribers[subscriber] = None
         return subscriber
 
-    def unsubscribe(self, subscriber: Subscriber) -> None:
+    def unsubscribe(self, subscriber: WatchStream) -> None:
         self._subscribers.pop(subscriber, None)
 
     def __len__(self) -> int:
         return len(self._subscribers)
 
 
-class Announced:
+class LeadershipListener:
     """A group's listener that puts changes of leadership on the board, and passes every call on to `owner`."""
 
-    def __init__(self, group: GroupId, owner: GroupListener, board: Board) -> None:
+    def __init__(self, group: GroupId, owner: GroupListener, board: LeadershipBoard) -> None:
         self._group = group
         self._owner = owner
         self._board = board
@@ -134,7 +134,7 @@ class WatchService:
     """`places`: for streams of announcements."""
 
     def __init__(
-        self, board: Board, places: Places, *, node: int, address: str, cluster: bytes, zone: str = ""
+        self, board: LeadershipBoard, places: Quota, *, node: int, address: str, cluster: bytes, zone: str = ""
     ) -> None:
         self._board = board
         self._places = places
@@ -143,7 +143,7 @@ class WatchService:
         self._cluster = cluster
         self._zone = zone
 
-    def handlers(self, calls: Calls) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {"Announcements": calls.server_stream(pb.AnnouncementsRequest, self._announcements)}
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import grpc
 
-from paramserver.net.tls import Certificates, Loaded
+from paramserver.net.tls import CertificateFiles, Certificates
 
 
 def credentials(certificates: Certificates, address: str = "") -> grpc.ServerCredentials:
@@ -24,5 +24,5 @@ def credentials(certificates: Certificates, address: str = "") -> grpc.ServerCre
     return grpc.dynamic_ssl_server_credentials(_configuration(shown), newest, require_client_authentication=True)
 
 
-def _configuration(loaded: Loaded) -> grpc.ServerCertificateConfiguration:
+def _configuration(loaded: CertificateFiles) -> grpc.ServerCertificateConfiguration:
     return grpc.ssl_server_certificate_configuration([(loaded.key, loaded.cert)], loaded.ca)

@@ -18,7 +18,7 @@ import grpc.aio
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net.tls import is_node
 from paramserver.net.tls_problems import HOW, I_SPEAK_TLS
-from paramserver.server.catalogue.state import Role
+from paramserver.server.catalogue.state import TokenRole
 from paramserver.server.rpc.calls import abort
 from paramserver.server.rpc.connections import connection_of
 from paramserver.server.security.clock import READ_CLOCK
@@ -29,7 +29,7 @@ OF_NODES = ("/consensus.v1.Peer/", "/paramserver.v1.Internal/", READ_CLOCK)
 CLEANS_UP = "/paramserver.v1.Catalogue/DeleteModel"
 """Workers call it to remove models that never got any values. The service rejects their other deletions."""
 ALLOWED = {
-    Role.READER: (
+    TokenRole.READER: (
         "Catalogue/DescribeCluster",
         "Catalogue/DescribeModel",
         "Catalogue/ListModels",
@@ -41,7 +41,7 @@ ALLOWED = {
         "Admin/Members",
         "Locks/List",
     ),
-    Role.WORKER: (
+    TokenRole.WORKER: (
         "Catalogue/OpenSession",
         "Catalogue/CreateModel",
         "Catalogue/LoadModel",
@@ -67,7 +67,7 @@ ALLOWED = {
         "Locks/Release",
         "Locks/Arrive",
     ),
-    Role.ADMIN: ("Catalogue/DeleteModel", "Admin/Reshape", "Admin/Tokens", "Admin/Backup", "Admin/Restore"),
+    TokenRole.ADMIN: ("Catalogue/DeleteModel", "Admin/Reshape", "Admin/Tokens", "Admin/Backup", "Admin/Restore"),
 }
 """What each role may call besides what those before it may."""
 LEAST = {f"/paramserver.v1.{name}": role for role, names in ALLOWED.items() for name in names}
@@ -129,10 +129,10 @@ class Gate(grpc.aio.ServerInterceptor):
         shown = context.auth_context()
         host = connection_of(context.peer())[0]
         of_nodes = method.startswith(OF_NODES)
-        needed = LEAST.get(method, Role.ADMIN)
+        needed = LEAST.get(method, TokenRole.ADMIN)
         certificate = f"certificate {shown.get('x509_common_name', [b'?'])[0].decode(errors='replace')!r}"
         if is_node(shown.get("x509_pem_cert", [b""])[0]):
-            if needed is Role.ADMIN and not of_nodes:  # a person's: nodes do not call these
+            if needed is TokenRole.ADMIN and not of_nodes:  # a person's: nodes do not call these
                 audit.info("%s (node) from %s calls %s", certificate, host, method)
             return None
         if of_nodes:
@@ -141,11 +141,11 @@ class Gate(grpc.aio.ServerInterceptor):
             metadata = dict(context.invocation_metadata() or ())
             caller = self._tokens.holder(str(metadata.get("authorization", "")), host)
         else:
-            caller = Caller(certificate, Role.ADMIN)
-        if caller.role < (Role.WORKER if method == CLEANS_UP else needed):
+            caller = Caller(certificate, TokenRole.ADMIN)
+        if caller.role < (TokenRole.WORKER if method == CLEANS_UP else needed):
             problem = f"{caller.name} may not call {method}, which requires the {needed.name.lower()} role"
             raise Refusal(Reason.FORBIDDEN, problem)
-        if needed is Role.ADMIN:
+        if needed is TokenRole.ADMIN:
             audit.info("%s from %s calls %s", caller.name, host, method)
         return caller
 

@@ -25,12 +25,12 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model import companions
 from paramserver.model.spec import Mode
 from paramserver.model.versions import SEPARATOR, whole_name
-from paramserver.server.catalogue.state import AccessToken, Role
+from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.security.clock import ClusterClock
 
 audit = logging.getLogger("paramserver.audit")
 
-NOBODY = AccessToken("", bytes(32), Role.READER)
+NOBODY = AccessToken("", bytes(32), TokenRole.READER)
 """Compared with where there is no token of that id, which then takes as long."""
 GUESSES_MAX = 10
 GUESSES_S = 60.0
@@ -73,7 +73,7 @@ class Caller:
     """`name`: for people. `token`: under which the call runs; empty: none. `models`: a pattern; empty: all."""
 
     name: str
-    role: Role
+    role: TokenRole
     token: str = ""
     models: str = ""
 
@@ -105,7 +105,7 @@ def forbidden(problem: str, hint: str = "") -> Refusal:
     return refusal
 
 
-class Guesses:
+class FailedAttempts:
     """Counts wrong secrets, by the host that shows them and the token that they are shown for: after GUESSES_MAX that
     host is not listened to about that token until GUESSES_S have passed."""
 
@@ -144,7 +144,7 @@ class Tokens:
         self._heard_s = clock()
         self._repeats = False
         self._known: Mapping[str, AccessToken] = {}
-        self._guesses = Guesses(clock)
+        self._guesses = FailedAttempts(clock)
         self._running: defaultdict[str, set[Timeout]] = defaultdict(set)
         """By token: what ends the calls that run under it."""
 

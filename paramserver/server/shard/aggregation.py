@@ -24,19 +24,19 @@ from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM
 from paramserver.server.shard.encodings import EncodedBlock
-from paramserver.server.shard.gathers import Passed
+from paramserver.server.shard.gathers import PushPositions
 from paramserver.server.shard.kinds import sum_of
 from paramserver.server.shard.masks import mask_of
-from paramserver.server.shard.open_sum import Complete, SumFailure, Summed
-from paramserver.server.shard.proposer import Proposer
+from paramserver.server.shard.open_sum import HeaderlessSum, SumCommand, SumFailure
+from paramserver.server.shard.proposer import ShardProposer
 from paramserver.server.shard.rank_values import order_of
 from paramserver.server.shard.releases import Releases
 from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, Updated
-from paramserver.server.shard.rounds import Round
-from paramserver.server.shard.spectator import Spectator
+from paramserver.server.shard.rounds import BlockSum
+from paramserver.server.shard.spectator import StepObserver
 from paramserver.server.shard.staging import ReleasedSums
-from paramserver.server.shard.state import Published, Shard, ShardInfo
-from paramserver.server.shard.streams import PushStream, StreamState
+from paramserver.server.shard.state import BlockVersion, Shard, ShardInfo
+from paramserver.server.shard.streams import RankStream, StreamState
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
 
 SUM_THREAD = "sum"
@@ -44,10 +44,10 @@ OF_OLD_STATE = frozenset({Reason.FAR_AHEAD, Reason.OUT_OF_ORDER})
 """Refusals that may mean this leader is out of date. It confirms its leadership before it sends them."""
 
 
-class AggregatorHost(Proposer, Protocol):
+class AggregatorHost(ShardProposer, Protocol):
     """What an aggregator needs from its group's leader."""
 
-    spectator: Spectator
+    spectator: StepObserver
 
     @property
     def takes(self) -> bool: ...
@@ -73,17 +73,17 @@ class GradientAggregator:
         self._window = window
         self._blocks = shard.info.size
         self._versions: list[int] = [0] * self._blocks
-        self._rounds: list[Round | None] = [None] * self._blocks
+        self._rounds: list[BlockSum | None] = [None] * self._blocks
         self._lowest = 0
-        self._retry: list[tuple[Round, Complete]] = []
-        self._held: list[Round] = []
+        self._retry: list[tuple[BlockSum, SumCommand]] = []
+        self._held: list[BlockSum] = []
         """Rounds whose command apply refused because of a hold."""
         self._releases = Releases()
         self._released = ReleasedSums(shard.info.create, leader, self._refused)
-        self._passed = Passed()
+        self._passed = PushPositions()
         self._codecs: Counter[Codec] = Counter()
         """How many of `streams` want their weights in each codec."""
-        self.streams: dict[int, PushStream] = {}
+        self.streams: dict[int, RankStream] = {}
         """The newest stream of each rank."""
         self.resync()
 
@@ -120,7 +120,7 @@ class GradientAggregator:
 
     # --- contributions -----------------------------------------------------------------------------------------------
 
-    def join(self, stream: PushStream) -> None:
+    def join(self, stream: RankStream) -> None:
         """Open a stream that was accepted; an older one of the same rank ends."""
         older = self.streams.get(stream.rank)
         self.streams[stream.rank] = stream
@@ -134,7 +134,7 @@ class GradientAggregator:
         self._leader.effects.post(stream.sink.reply, replace(hello, holds=True, returns_sums=True))
         self.try_held(stream)
 
-    def leave(self, stream: PushStream) -> None:
+    def leave(self, stream: RankStream) -> None:
         if self.streams.get(stream.rank) is stream:
             del self.streams[stream.rank]
             self._want(stream, -1)
@@ -153,13 +153,13 @@ class GradientAggregator:
                 self._kill(round_)
         self._rewind()
 
-    def _want(self, stream: PushStream, change: int) -> None:
+    def _want(self, stream: RankStream, change: int) -> None:
         """Tell apply in which codecs the open streams want their weights."""
         if stream.hello.want_weights and stream.hello.weights_codec is not Codec.FP32:
             self._codecs[stream.hello.weights_codec] += change
             self.shard.wanted = frozenset(+self._codecs)
 
-    def try_held(self, stream: PushStream, *, confirmed: bool = False) -> None:
+    def try_held(self, stream: RankStream, *, confirmed: bool = False) -> None:
         """Take, answer or refuse the frame that the stream holds, if there is one and its turn has come."""
         if stream.held is None or stream.state is not StreamState.OPEN:
             return
@@ -187,7 +187,7 @@ class GradientAggregator:
             stream.held = None
             self._leader.effects.post(admitted)
 
-    def _confirm_leadership(self, stream: PushStream, frame: PushFrame) -> None:
+    def _confirm_leadership(self, stream: RankStream, frame: PushFrame) -> None:
         """Either the rank made a mistake, or another leader has moved on with it. Ask the group which."""
         if stream.doubted is frame:
             return
@@ -208,7 +208,7 @@ class GradientAggregator:
         for stream in tuple(self.streams.values()):
             self.try_held(stream)
 
-    def _judge(self, stream: PushStream, frame: PushFrame) -> bool:
+    def _judge(self, stream: RankStream, frame: PushFrame) -> bool:
         """True: the frame was taken or answered. False: it has to wait. Raises `Refusal`."""
         index = self._checked(frame)
         if frame.kind is PushKind.RELEASE:
@@ -278,7 +278,7 @@ class GradientAggregator:
             return 0
         return self._all_ranks & ~(0 if gather is None else gather.ranks) & ~self.past(order_of(position, key))
 
-    def _release(self, stream: PushStream, frame: PushFrame) -> bool:
+    def _release(self, stream: RankStream, frame: PushFrame) -> bool:
         """Record that the rank has released the step, and propose the sums that waited only for that."""
         if not self._leader.takes:
             return False
@@ -331,12 +331,12 @@ class GradientAggregator:
         info = self.info
         return sum_of(info, index).window_bytes(info, info.block_at(index))
 
-    def _free_window_space(self, round_: Round, size: int) -> None:
+    def _free_window_space(self, round_: BlockSum, size: int) -> None:
         round_.held_bytes -= size
         for look_again in self._leader.sum_window.give(size):
             self._leader.effects.post(look_again)
 
-    def _first_skipped(self, stream: PushStream, step: int, index: int) -> int | None:
+    def _first_skipped(self, stream: RankStream, step: int, index: int) -> int | None:
         """The index of a block that the rank skipped, or None. A rank sends blocks in ascending order, and may leave
         out only those already proposed or applied (S5 one-block-order). Otherwise the window could fill with sums that
         wait for ranks which wait for the window."""
@@ -351,13 +351,13 @@ class GradientAggregator:
                         return skipped
         return next((skipped for skipped in range(first, index) if self._next_step(skipped) <= step), None)
 
-    def _take(self, stream: PushStream, frame: PushFrame, index: int, wants: bool) -> None:
+    def _take(self, stream: RankStream, frame: PushFrame, index: int, wants: bool) -> None:
         round_ = self._rounds[index]
         if round_ is None or round_.plan != frame.plan:  # a round with another plan has no contributor left
             info = self.info
             clips = decode_plan(frame.plan, info.create.spec).max_grad_norm is not None
             open_sum = sum_of(info, index)(info, frame.block, frame.step, frame.plan, clips=clips)
-            round_ = Round(index, frame.block, frame.step, info.view.number, open_sum, frame.plan, clips)
+            round_ = BlockSum(index, frame.block, frame.step, info.view.number, open_sum, frame.plan, clips)
             self._rounds[index] = round_
         open_round, rank = round_, stream.rank
         first = not open_round.contributors
@@ -380,10 +380,10 @@ class GradientAggregator:
 
     # --- sums and proposals ------------------------------------------------------------------------------------------
 
-    def _handle_sum(self, round_: Round, outcome: Summed | SumFailure | None) -> None:
+    def _handle_sum(self, round_: BlockSum, outcome: HeaderlessSum | SumFailure | None) -> None:
         """The sum thread has added a contribution."""
         if round_.alive and outcome is not None:
-            if isinstance(outcome, Summed):
+            if isinstance(outcome, HeaderlessSum):
                 round_.proposed, round_.summed = True, outcome
                 self._free_window_space(round_, round_.held_bytes)
                 self._report_sum(round_, round_.waiting)
@@ -395,7 +395,7 @@ class GradientAggregator:
                 self._handle_failure(round_, outcome)
         self._leader.effects.flush()
 
-    def _report_sum(self, round_: Round, streams: Iterable[PushStream]) -> None:
+    def _report_sum(self, round_: BlockSum, streams: Iterable[RankStream]) -> None:
         """Send the norm of a clipped sum to the ranks, which add up those of all blocks (S16 one-norm). Ranks that
         update their own copy get every sum itself."""
         if (summed := round_.summed) is None:
@@ -408,7 +408,7 @@ class GradientAggregator:
                     frames[wants] = self._sum_frame(round_, summed, with_values=wants)
                 self._leader.effects.post(stream.sink.reply, frames[wants])
 
-    def _sum_frame(self, round_: Round, summed: Summed, *, with_values: bool) -> BlockFrame:
+    def _sum_frame(self, round_: BlockSum, summed: HeaderlessSum, *, with_values: bool) -> BlockFrame:
         step, grouped = round_.step, summed.command.grouped
         fields: dict[str, Any] = {"norm": summed.norm, "scalars": summed.squares}
         if with_values:
@@ -416,14 +416,14 @@ class GradientAggregator:
         values = summed.values if with_values else None
         return self._frame(round_.block, step, step, BlockStatus.SUMMED, values, **fields)
 
-    def _stage_if_held(self, round_: Round) -> None:
+    def _stage_if_held(self, round_: BlockSum) -> None:
         """Replicate a sum that waits for its release (S19 staged-sums)."""
         if round_.summed is not None and round_.summed.values is not None and self.info.stages(round_.block):
             self._leader.count("sums_staged")
             round_.staged, round_.complete = True, round_.summed.staged()
             self._propose(round_, round_.complete)
 
-    def _propose_if_released(self, round_: Round) -> None:
+    def _propose_if_released(self, round_: BlockSum) -> None:
         if round_.summed is None or self._releases.missing(round_.step, round_.holders):
             return
         summed, round_.summed = round_.summed, None
@@ -432,13 +432,13 @@ class GradientAggregator:
             round_.complete = summed.complete(round_.norm)
         self._propose_update(round_)
 
-    def _propose_update(self, round_: Round) -> None:
+    def _propose_update(self, round_: BlockSum) -> None:
         if round_.staged:
             self._released.add(round_)
         elif round_.complete is not None:
             self._propose(round_, round_.complete)
 
-    def _handle_failure(self, round_: Round, outcome: SumFailure) -> None:
+    def _handle_failure(self, round_: BlockSum, outcome: SumFailure) -> None:
         """End the stream of the rank at fault, or all streams if the sum overflowed. They may send the block again."""
         self._leader.count(f"pushes_refused_{outcome.refusal.reason.value.lower()}")
         if outcome.rank is None:
@@ -454,7 +454,7 @@ class GradientAggregator:
             self._leader.end(stream, outcome.refusal)
         self._drop_incomplete()  # the sum was complete until this contribution was rejected
 
-    def _propose(self, round_: Round, complete: Complete) -> None:
+    def _propose(self, round_: BlockSum, complete: SumCommand) -> None:
         if complete.more:
             for piece in (replace(complete, more=()), *complete.more):
                 self._propose(round_, piece)
@@ -469,7 +469,7 @@ class GradientAggregator:
 
         self._leader.effects.post(propose)
 
-    def _handle_proposal(self, round_: Round, complete: Complete, outcome: Outcome) -> None:
+    def _handle_proposal(self, round_: BlockSum, complete: SumCommand, outcome: Outcome) -> None:
         """Handle a refused proposal; the result of a committed one arrives in `applied`. If the outcome is unknown, the
         round stays proposed until the term ends: a second command would only be answered as a duplicate (bug:
         retry_applies_twice)."""
@@ -609,7 +609,7 @@ class GradientAggregator:
                 self._leader.effects.post(stream.sink.reply, resend)
         self._leader.effects.post(self.try_all_held)
 
-    def _enter_view(self, info: ShardInfo) -> set[PushStream]:
+    def _enter_view(self, info: ShardInfo) -> set[RankStream]:
         """Drop the contributions of the old view. Returns the streams that wait for them."""
         lost = {stream for round_ in filter(None, self._rounds) for stream in round_.waiting}
         self._catch_up(info)
@@ -633,7 +633,7 @@ class GradientAggregator:
         for stream in tuple(self.streams.values()):
             self._leader.end(stream, refusal)
 
-    def _kill(self, round_: Round) -> None:
+    def _kill(self, round_: BlockSum) -> None:
         round_.alive = False
         round_.sum.abandoned = True
         self._free_window_space(round_, round_.held_bytes)
@@ -641,16 +641,16 @@ class GradientAggregator:
 
     # --- answers -----------------------------------------------------------------------------------------------------
 
-    def _reply(self, round_: Round, result: Updated) -> None:
+    def _reply(self, round_: BlockSum, result: Updated) -> None:
         """Answer all streams that want the same codec with one frame, so that it is encoded once."""
-        alike: dict[Codec | None, list[PushStream]] = {}
+        alike: dict[Codec | None, list[RankStream]] = {}
         identical = len(round_.checksums) == 1 < round_.contributors.bit_count()
         for stream, wants in round_.waiting.items():
             alike.setdefault(stream.hello.weights_codec if wants else None, []).append(stream)
         for codec, streams in alike.items():
             self._answer(streams, codec, round_.index, round_.step, BlockStatus.APPLIED, result, identical)
 
-    def _reply_behind(self, stream: PushStream, index: int, step: int, wants: bool) -> None:
+    def _reply_behind(self, stream: RankStream, index: int, step: int, wants: bool) -> None:
         """The step is already applied: answer with the block's present version and weights."""
         if stream.state is not StreamState.OPEN:
             return
@@ -660,12 +660,12 @@ class GradientAggregator:
 
     def _answer(
         self,
-        streams: list[PushStream],
+        streams: list[RankStream],
         codec: Codec | None,
         index: int,
         step: int,
         status: BlockStatus,
-        state: Updated | Published,
+        state: Updated | BlockVersion,
         identical: bool = False,
     ) -> None:
         """Answer with the weights in `codec`, or without weights if it is None. Where apply has not encoded them, the

@@ -17,10 +17,10 @@ from paramserver.model.plan import decode_plan
 from paramserver.server.shard.aggregation import SUM_THREAD, AggregatorHost, GradientAggregator, view_changed
 from paramserver.server.shard.encodings import EncodedBlock
 from paramserver.server.shard.kinds import sum_of
-from paramserver.server.shard.open_sum import Complete, SumFailure, Summed
+from paramserver.server.shard.open_sum import HeaderlessSum, SumCommand, SumFailure
 from paramserver.server.shard.results import Duplicate, Rejected, Updated
-from paramserver.server.shard.state import Published, Shard, ShardInfo
-from paramserver.server.shard.streams import PushStream, StreamState
+from paramserver.server.shard.state import BlockVersion, Shard, ShardInfo
+from paramserver.server.shard.streams import RankStream, StreamState
 from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
 
 
@@ -37,7 +37,7 @@ class _Push:
 
 @dataclass(frozen=True, slots=True)
 class _Waiter:
-    stream: PushStream
+    stream: RankStream
     step: int
     wants_weights: bool
     status: BlockStatus
@@ -56,7 +56,7 @@ class AsyncPushes(GradientAggregator):
         """By rank and block index."""
         self._waiters: dict[int, dict[int, _Waiter]] = {}
         """By block index and rank."""
-        self._unlogged: list[tuple[_Push, Complete]] = []
+        self._unlogged: list[tuple[_Push, SumCommand]] = []
         """Commands that the log was too busy to take."""
         self._alone: dict[int, ShardInfo] = {}
         super().__init__(shard, leader, window=window)
@@ -69,7 +69,7 @@ class AsyncPushes(GradientAggregator):
         self._unlogged.clear()
         self._alone.clear()
 
-    def _enter_view(self, info: ShardInfo) -> set[PushStream]:
+    def _enter_view(self, info: ShardInfo) -> set[RankStream]:
         """A push that is applied need not be sent again, even if it still waits for slower ranks."""
         published, waiters = self.shard.published, dict(self._waiters)
         lost = {
@@ -90,7 +90,7 @@ class AsyncPushes(GradientAggregator):
 
     # --- admission
 
-    def _judge(self, stream: PushStream, frame: PushFrame) -> bool:
+    def _judge(self, stream: RankStream, frame: PushFrame) -> bool:
         index, rank, step = self._checked(frame), stream.rank, frame.step
         now = self.shard.published[index].clocks
         if step > now[rank]:
@@ -158,8 +158,8 @@ class AsyncPushes(GradientAggregator):
         for look_again in self._leader.sum_window.give(self._bytes_of(push.index)):
             self._leader.effects.post(look_again)
 
-    def _encoded(self, push: _Push, outcome: Summed | SumFailure | None) -> None:
-        if self._is_open(push) and isinstance(outcome, Summed):
+    def _encoded(self, push: _Push, outcome: HeaderlessSum | SumFailure | None) -> None:
+        if self._is_open(push) and isinstance(outcome, HeaderlessSum):
             push.encoded, first = True, outcome.complete()
             for command in (first, *first.more):
                 self._log(push, command)
@@ -172,7 +172,7 @@ class AsyncPushes(GradientAggregator):
             self.try_all_held()
         self._leader.effects.flush()
 
-    def _log(self, push: _Push, command: Complete) -> None:
+    def _log(self, push: _Push, command: SumCommand) -> None:
         def done(outcome: Outcome) -> None:
             if self._is_open(push) and isinstance(outcome, Refused):
                 if outcome.busy:
@@ -232,7 +232,7 @@ class AsyncPushes(GradientAggregator):
     def _is_due(self, step: int, clock: int, slowest: int) -> bool:
         return clock > step and slowest >= clocks.floor(self.info.create.spec, step + 1)
 
-    def _respond(self, index: int, waiter: _Waiter, now: Published) -> None:
+    def _respond(self, index: int, waiter: _Waiter, now: BlockVersion) -> None:
         block, stream, encodings = self.info.block_at(index), waiter.stream, now.encodings
 
         def reply(encoded: EncodedBlock | None) -> None:

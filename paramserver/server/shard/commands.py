@@ -21,7 +21,7 @@ Kind 5 updates the rows of tables (`server/shard/tables/commands.py`).
 Kinds 6 and 7 are kinds 1 and 4 for a staged sum, which replicas keep until `ApplyStaged` gives its norm.
 
 All others are two bytes and a `ShardCommand` of the .proto. Invariant: `decode(encode(c)) == c`; decoding checks every
-range before anything is used and raises only `CommandError`. Must not know: state, leaders, streams.
+range before anything is used and raises only `MalformedCommand`. Must not know: state, leaders, streams.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.server.messages import fill, read
-from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.masks import from_word, to_word
 from paramserver.server.shard.rank_values import AddGathered, PutState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import SCALARS_MAX, PushKind, mask_bytes
-from paramserver.wire.protos import View, shared_spec_proto, spec_from_proto, view_from_proto, view_to_proto
+from paramserver.wire.protos import RankView, shared_spec_proto, spec_from_proto, view_from_proto, view_to_proto
 
 UPDATE, INITIAL, LOADED, GROUPED, OTHER = 1, 2, 3, 4, 0x10
 STAGED, STAGED_GROUPED = 6, 7
@@ -67,7 +67,7 @@ _GROUPED = struct.Struct("<dII")
 
 
 @dataclass(frozen=True, slots=True)
-class Grouped:
+class GroupedFields:
     """What an update of a model with parameter groups adds. `plan`: an encoded `wire.plan.Plan`. `absent`: bit n is set
     if no rank had a value for the block's n-th tensor. `norm`: of the whole mean gradient, SKIPPED or NO_NORM."""
 
@@ -98,13 +98,13 @@ class UpdateBlock:
     codec: Codec = Codec.FP32
     learning_rate: float | None = None
     values: Values | None = None
-    grouped: Grouped | None = None
+    grouped: GroupedFields | None = None
     staged: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplyStaged:
-    """Apply the sums that were staged for these blocks in that view and step. `norm`: as in `Grouped`."""
+    """Apply the sums that were staged for these blocks in that view and step. `norm`: as in `GroupedFields`."""
 
     model: int
     generation: int
@@ -132,7 +132,7 @@ class InitialBlock:
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class CheckpointOrigin:
     """The state of a shard comes from a checkpoint: of version `step`, with (step, learning rate), ascending."""
 
     step: int
@@ -150,7 +150,7 @@ class CreateShard:
     first_block: int
     blocks: int
     placement_epoch: int
-    loaded: Loaded | None = None
+    loaded: CheckpointOrigin | None = None
     part: int = 0
     parts: int = 0
     revised: bool = False
@@ -204,7 +204,7 @@ class OpenShard:
 class SetView:
     model: int
     generation: int
-    view: View
+    view: RankView
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -423,23 +423,23 @@ def encode(command: Command) -> bytes | memoryview:
 
 
 def decode(payload: bytes | memoryview) -> Command:
-    """The command; its values are a view of `payload`. Raises `CommandError`."""
+    """The command; its values are a view of `payload`. Raises `MalformedCommand`."""
     if len(payload) < 2:
-        raise CommandError(f"a command has at least 2 bytes, this one {len(payload)}")
+        raise MalformedCommand(f"a command has at least 2 bytes, this one {len(payload)}")
     kind, format_ = payload[0], payload[1]
     if format_ != FORMAT:
-        raise CommandError(f"format {format_} of command kind {kind} is unknown; this server knows {FORMAT}")
+        raise MalformedCommand(f"format {format_} of command kind {kind} is unknown; this server knows {FORMAT}")
     if kind == OTHER:
         return _decode_other(bytes(payload[2:]))
     if kind not in _WITH_HEADER:
-        raise CommandError(f"command kind {kind} is unknown")
+        raise MalformedCommand(f"command kind {kind} is unknown")
     if len(payload) < HEADER_BYTES:
-        raise CommandError(f"a header has {HEADER_BYTES} bytes, here are {len(payload)}")
+        raise MalformedCommand(f"a header has {HEADER_BYTES} bytes, here are {len(payload)}")
     return _decode_valued(kind, payload)
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class CommandTarget:
     """What a command is about. `initial`: everything of the block is replaced; `gradient`: its slots change."""
 
     model: int
@@ -448,15 +448,15 @@ class Target:
     gradient: bool
 
 
-def targets_of(payload: bytes | memoryview) -> list[Target]:
+def targets_of(payload: bytes | memoryview) -> list[CommandTarget]:
     """The blocks that a command changes. Their values are not decoded."""
     if len(payload) >= HEADER_BYTES and payload[0] in (UPDATE, INITIAL, LOADED, GROUPED):
         _, _, what, _, _, model, _, block, *_ = _HEADER.unpack_from(payload)
-        return [Target(model, block, payload[0] in (INITIAL, LOADED), what == PushKind.GRADIENT)]
+        return [CommandTarget(model, block, payload[0] in (INITIAL, LOADED), what == PushKind.GRADIENT)]
     if len(payload) and payload[0] == OTHER:
-        with contextlib.suppress(CommandError):
+        with contextlib.suppress(MalformedCommand):
             if isinstance(command := decode(payload), ApplyStaged):
-                return [Target(command.model, block, initial=False, gradient=True) for block in command.blocks]
+                return [CommandTarget(command.model, block, initial=False, gradient=True) for block in command.blocks]
     return []
 
 
@@ -464,12 +464,12 @@ def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | Init
     _, _, what, codec, flags, model, generation, block, step, view, epoch, *rest = _HEADER.unpack_from(payload)
     contributors, count, elements, rate, word = rest
     if codec not in tuple(Codec) or elements * FLOAT.itemsize > BLOCK_BYTES_MAX:
-        raise CommandError(f"codec {codec} with {elements} elements")
+        raise MalformedCommand(f"codec {codec} with {elements} elements")
     if kind in (INITIAL, LOADED):
         part, scalars, payload = _part(payload) if kind == LOADED else (0, (), payload)
         values = _values(payload, elements, codec)
         if isinstance(values, Encoded):
-            raise CommandError(f"initial values in codec {codec}; they are FP32 always")
+            raise MalformedCommand(f"initial values in codec {codec}; they are FP32 always")
         return InitialBlock(
             model=model,
             generation=generation,
@@ -482,14 +482,14 @@ def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | Init
             scalars=scalars,
         )
     if what not in (PushKind.GRADIENT, PushKind.SKIP, PushKind.EMPTY):
-        raise CommandError(f"an update is a gradient, a skip or empty, not {what}")
+        raise MalformedCommand(f"an update is a gradient, a skip or empty, not {what}")
     given = bool(flags & _RATE_GIVEN)
     if given:
         _rate(rate)
     grouped, payload = _grouped(payload) if kind in (GROUPED, STAGED_GROUPED) else (None, payload)
     staged = kind in (STAGED, STAGED_GROUPED)
     if staged and what != PushKind.GRADIENT:
-        raise CommandError(f"a staged sum is a gradient, not {what}")
+        raise MalformedCommand(f"a staged sum is a gradient, not {what}")
     return UpdateBlock(
         staged=staged,
         grouped=grouped,
@@ -511,33 +511,33 @@ def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | Init
 def _without_trailer(payload: bytes | memoryview, size: int) -> tuple[memoryview, bytes]:
     end = len(payload) - size
     if end < HEADER_BYTES:
-        raise CommandError(f"a trailer of {size} bytes in a command of {len(payload)}")
+        raise MalformedCommand(f"a trailer of {size} bytes in a command of {len(payload)}")
     return memoryview(payload)[:end], bytes(payload[end:])
 
 
-def _grouped(payload: bytes | memoryview) -> tuple[Grouped, bytes | memoryview]:
+def _grouped(payload: bytes | memoryview) -> tuple[GroupedFields, bytes | memoryview]:
     norm, plan_bytes, absent_bytes = _GROUPED.unpack_from(payload, _PART_AT)
     if not is_norm(norm):
-        raise CommandError(f"norm {norm}")
+        raise MalformedCommand(f"norm {norm}")
     rest, trailer = _without_trailer(payload, plan_bytes + absent_bytes)
-    return Grouped(trailer[:plan_bytes], int.from_bytes(trailer[plan_bytes:], "little"), norm), rest
+    return GroupedFields(trailer[:plan_bytes], int.from_bytes(trailer[plan_bytes:], "little"), norm), rest
 
 
 def _part(payload: bytes | memoryview) -> tuple[int, tuple[float, ...], bytes | memoryview]:
     part, count = _PART.unpack_from(payload, _PART_AT)
     if count > SCALARS_MAX:
-        raise CommandError(f"{count} numbers of a block, at most {SCALARS_MAX}")
+        raise MalformedCommand(f"{count} numbers of a block, at most {SCALARS_MAX}")
     rest, trailer = _without_trailer(payload, 8 * count if count > _HEADER_SCALARS else 0)
     scalars = struct.unpack_from(f"<{count}d", trailer or payload[_SCALARS_AT:HEADER_BYTES])
     if not all(map(math.isfinite, scalars)):
-        raise CommandError(f"numbers of a block: {scalars}")
+        raise MalformedCommand(f"numbers of a block: {scalars}")
     return part, scalars, rest
 
 
 def _values(payload: bytes | memoryview, elements: int, codec: int) -> Values | None:
     size_bytes = len(payload) - HEADER_BYTES
     if size_bytes != codecs.payload_bytes(Codec(codec), elements):
-        raise CommandError(f"{elements} elements of codec {codec} in {size_bytes} bytes")
+        raise MalformedCommand(f"{elements} elements of codec {codec} in {size_bytes} bytes")
     return codecs.received(codec, memoryview(payload)[HEADER_BYTES:], elements) if elements else None
 
 
@@ -562,41 +562,41 @@ def _decode_other(data: bytes) -> Small | ApplyStaged:
             case "apply_staged":
                 named: ApplyStaged = read(ApplyStaged, message.apply_staged)
                 if not is_norm(named.norm):
-                    raise CommandError(f"norm {named.norm}")
+                    raise MalformedCommand(f"norm {named.norm}")
                 return replace(named, step=_step(named.step), blocks=tuple(named.blocks))
             case None:
-                raise CommandError("a ShardCommand of an unknown kind")
+                raise MalformedCommand("a ShardCommand of an unknown kind")
             case plain:
                 command: Small = read(_PLAIN[plain], getattr(message, plain))
                 _step(getattr(command, "step", 0))
                 _rate(getattr(command, "learning_rate", 0.0))
                 return command
     except (DecodeError, Refusal) as error:
-        raise CommandError(str(error)) from None
+        raise MalformedCommand(str(error)) from None
 
 
 def _step(step: int) -> int:
     if step >= STEP_MAX:
-        raise CommandError(f"step {step}")
+        raise MalformedCommand(f"step {step}")
     return step
 
 
 def _rate(rate: float) -> float:
     if not (math.isfinite(rate) and rate >= 0):
-        raise CommandError(f"learning rate {rate}")
+        raise MalformedCommand(f"learning rate {rate}")
     return rate
 
 
 def create_from_proto(command: pb.ShardCommand) -> CreateShard:
     """Of its `create` or `load`. Raises CommandError, Refusal."""
-    loaded: Loaded | None = None
+    loaded: CheckpointOrigin | None = None
     message = command.create
     if command.HasField("load"):
         message = command.load.create
         rates = tuple((_step(one.step), _rate(one.learning_rate)) for one in command.load.rates)
         if [step for step, _ in rates] != sorted({step for step, _ in rates}):
-            raise CommandError("changes of the learning rate out of order")
-        loaded = Loaded(_step(command.load.step), rates)
+            raise MalformedCommand("changes of the learning rate out of order")
+        loaded = CheckpointOrigin(_step(command.load.step), rates)
     return CreateShard(
         model=message.model,
         generation=message.generation,

@@ -26,7 +26,7 @@ from paramserver.consensus.core.interface import ReplicaId
 from paramserver.consensus.core.quorum import majority
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Updated
-from paramserver.server.shard.state import Published, Shard
+from paramserver.server.shard.state import BlockVersion, Shard
 
 Key: TypeAlias = tuple[int, int, int]
 """(model, block, version)."""
@@ -41,7 +41,7 @@ ALARMS_MAX = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class DigestVerdict:
     """A majority has the digest `right` for that version of the block, the receiver another one. `equal_at`: the last
     version at which the receiver was equal; None if there is none."""
 
@@ -60,13 +60,13 @@ class Verdict:
         return f"model {self.model} block {self.block} version {self.version}: {since}"
 
 
-def decode_verdict(note: bytes) -> Verdict | None:
+def decode_verdict(note: bytes) -> DigestVerdict | None:
     """None if the note is not a verdict."""
     body = note[len(_VERDICT_HEAD) :]
     if not note.startswith(_VERDICT_HEAD) or len(body) != _VERDICT.size:
         return None
     model, block, version, right, equal = _VERDICT.unpack(body)
-    return Verdict(model, block, version, right, equal - 1 if equal else None)
+    return DigestVerdict(model, block, version, right, equal - 1 if equal else None)
 
 
 class DigestExchange:
@@ -82,7 +82,7 @@ class DigestExchange:
         *,
         replica: ReplicaId = 0,
         voters: Callable[[], Sequence[ReplicaId]] = lambda: (),
-        odd: Callable[[ReplicaId, Verdict], None] = lambda _replica, _verdict: None,
+        odd: Callable[[ReplicaId, DigestVerdict], None] = lambda _replica, _verdict: None,
     ) -> None:
         self._shards = shards
         self._alarm = alarm
@@ -97,7 +97,7 @@ class DigestExchange:
         self._last_equal: dict[tuple[ReplicaId, int, int], int] = {}
         self._reported: set[tuple[ReplicaId, int, int]] = set()
         self._doubts: dict[Key, None] = {}
-        self._odd_ones: dict[tuple[ReplicaId, int, int], Verdict] = {}
+        self._odd_ones: dict[tuple[ReplicaId, int, int], DigestVerdict] = {}
         """Replicas found wrong in a block, and not compared equal since. Their later versions differ for the same
         reason, so they put nothing in doubt."""
 
@@ -179,7 +179,7 @@ class DigestExchange:
             return []
         return [((model, block, version), digest) for model, block, version, digest in _ENTRY.iter_unpack(body)]
 
-    def _published(self, key: Key) -> Published | None:
+    def _published(self, key: Key) -> BlockVersion | None:
         model, block, _ = key
         shard = self._shards().get(model)
         index = None if shard is None else shard.info.index_of(block)
@@ -262,7 +262,7 @@ class DigestExchange:
         model, block, version = key
         self._count("verdicts")
         equal_at = self._last_equal.get((replica, model, block))
-        verdict = Verdict(model, block, version, right, equal_at)
+        verdict = DigestVerdict(model, block, version, right, equal_at)
         if replica != self._replica and len(self._odd_ones) < ALARMS_MAX:
             self._odd_ones[replica, model, block] = verdict
         self._odd(replica, verdict)

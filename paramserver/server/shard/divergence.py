@@ -19,11 +19,11 @@ from typing import Protocol
 from paramserver.consensus.core.interface import ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import WorkerThreads
-from paramserver.server.shard.digests import DigestExchange, Verdict, decode_verdict
+from paramserver.server.shard.digests import DigestExchange, DigestVerdict, decode_verdict
 from paramserver.server.shard.effects import Effects
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.reads import Reads
+from paramserver.server.shard.reads import ShardReads
 from paramserver.server.shard.results import Updated
 from paramserver.server.shard.scrubbing import Finding, Scrubber
 
@@ -36,7 +36,7 @@ class MonitorHost(Protocol):
 
     effects: Effects
     options: LeaderOptions
-    reads: Reads
+    reads: ShardReads
 
     def handle(self) -> GroupHandle: ...
 
@@ -148,7 +148,7 @@ class DivergenceMonitor:
 
     # --- verdicts ---------------------------------------------------------------------------------------------------
 
-    def _found_odd(self, replica: ReplicaId, verdict: Verdict) -> None:
+    def _found_odd(self, replica: ReplicaId, verdict: DigestVerdict) -> None:
         """At the leader: a majority disagrees with that replica, which may be this one."""
         if replica == self._replica:
             self._handle_verdict(verdict)
@@ -158,7 +158,7 @@ class DivergenceMonitor:
     def _tell(self, replica: ReplicaId, content: bytes) -> None:
         self._host.effects.post(self._host.handle().report, replica, content)
 
-    def _handle_verdict(self, verdict: Verdict) -> None:
+    def _handle_verdict(self, verdict: DigestVerdict) -> None:
         """Compare this replica's own digest with the majority's."""
         shard = self._machine.shards.get(verdict.model)
         index = None if shard is None else shard.info.index_of(verdict.block)

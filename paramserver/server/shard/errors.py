@@ -16,10 +16,10 @@ class ShardError(Exception):
     """Root of the tree."""
 
 
-class CommandError(ShardError):
+class MalformedCommand(ShardError):
     """The bytes are no command, or one of a newer format."""
 
 
-class SnapshotDamaged(ShardError, storage.SnapshotDamaged):
+class ShardSnapshotCorrupt(ShardError, storage.SnapshotDamaged):
     """The state was not replaced. Another replica's snapshot may be sound. The runtime knows it by its second base: the
     group does not run on this node and says so, the others go on."""

@@ -13,7 +13,7 @@ Order: TypeAlias = tuple[int, int]
 Wake: TypeAlias = Callable[[], None]
 
 
-class Passed:
+class PushPositions:
     """How far the pushes of each rank show it to be. A rank joins no gather before that point."""
 
     def __init__(self) -> None:

@@ -20,8 +20,8 @@ from paramserver.numerics.types import FLOAT
 from paramserver.server.known_answers import UNFINISHED
 from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
-from paramserver.server.shard.open_sum import Complete
-from paramserver.server.shard.proposer import Proposer
+from paramserver.server.shard.open_sum import SumCommand
+from paramserver.server.shard.proposer import ShardProposer
 from paramserver.server.shard.results import Rejected, RejectReason, Stored
 from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.streams import InitialStream, StreamState
@@ -35,7 +35,7 @@ class Initialization:
         self,
         stream: InitialStream,
         shard: Shard,
-        leader: Proposer,
+        leader: ShardProposer,
         *,
         in_flight_max: int,
         lacking: Callable[[str], Sequence[NodeId]],
@@ -96,7 +96,7 @@ class Initialization:
             )
         check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
 
-    def _encoded(self, frame: PushFrame, made: Complete | Refusal, size: int) -> None:
+    def _encoded(self, frame: PushFrame, made: SumCommand | Refusal, size: int) -> None:
         for look_again in self._leader.sum_window.give(size):
             self._leader.effects.post(look_again)
         if self._stream.state is StreamState.OPEN:
@@ -159,7 +159,7 @@ def already_open(model: int) -> Refusal:
     )
 
 
-def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> Complete | Refusal:
+def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> SumCommand | Refusal:
     """Check the values and build the command, on the sum thread."""
     if (found := crc32c(frame.payload)) != frame.crc:
         return Refusal(
@@ -188,4 +188,4 @@ def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> Complete | Refusal
         scalars=frame.scalars,
     )
     payload = encode_initial(command, buffer)
-    return Complete(payload, crc32c(payload))
+    return SumCommand(payload, crc32c(payload))

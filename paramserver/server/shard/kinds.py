@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Protocol
 
 from paramserver.server.shard import commands
-from paramserver.server.shard.open_sum import OpenSum, SumFailure, Summed
+from paramserver.server.shard.open_sum import HeaderlessSum, OpenSum, SumFailure
 from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.tables.commands import ROWS, decode_rows
 from paramserver.server.shard.tables.open_sum import RowSum
@@ -33,7 +33,7 @@ class Sum(Protocol):
     @staticmethod
     def window_bytes(info: ShardInfo, block: int, /) -> int: ...
 
-    def take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None: ...
+    def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None: ...
 
 
 def sum_of(info: ShardInfo, index: int) -> type[Sum]:

@@ -29,11 +29,11 @@ from paramserver.server.shard.gathers import GatherWaiters
 from paramserver.server.shard.initialization import Initialization, already_open, stream_open
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.reads import BlockRead, Reads, Value, Waiter, not_open, stale_epoch, unknown_model
-from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Updated, each
-from paramserver.server.shard.spectator import Spectator
+from paramserver.server.shard.reads import BlockRead, ShardReads, Value, Waiter, not_open, stale_epoch, unknown_model
+from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, StatusResult, Updated, each
+from paramserver.server.shard.spectator import StepObserver
 from paramserver.server.shard.state import Shard, ShardInfo
-from paramserver.server.shard.streams import InitialStream, PushStream, Sink, Stream, StreamState
+from paramserver.server.shard.streams import InitialStream, RankStream, Sink, Stream, StreamState
 from paramserver.server.shard.window import SumWindow
 from paramserver.wire.frames import Hello
 
@@ -65,7 +65,7 @@ class ShardLeader:
         on_alarm: Callable[[str], None] = lambda _: None,
         on_leading: Callable[[int], None] = lambda _: None,
         sum_window: SumWindow | None = None,
-        spectator: Spectator | None = None,
+        spectator: StepObserver | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
     ) -> None:
         self.lacking = lacking
@@ -75,7 +75,7 @@ class ShardLeader:
         self.alarms: list[str] = []
         self.options = options or LeaderOptions()
         self.sum_window = sum_window or SumWindow(self.options.window_bytes)
-        self.spectator = spectator or Spectator()
+        self.spectator = spectator or StepObserver()
         self._machine = machine
         self._replica = replica
         self.handle = handle
@@ -90,10 +90,10 @@ class ShardLeader:
         self._term = 0
         self._leader: ReplicaId = 0
         self._aggregators: dict[int, GradientAggregator] = {}
-        self._parked: dict[PushStream, None] = {}
+        self._parked: dict[RankStream, None] = {}
         self._initial: dict[InitialStream, Initialization] = {}
         self.gathers = GatherWaiters()
-        self.reads = Reads(machine, self.options)
+        self.reads = ShardReads(machine, self.options)
         self._divergence = DivergenceMonitor(self, machine, replica, threads)
         self._resync()
 
@@ -104,7 +104,7 @@ class ShardLeader:
         """This replica leads, and has applied the no-op of its term."""
         return self._leading
 
-    def open_stream(self, hello: Hello, sink: Sink) -> PushStream:
+    def open_stream(self, hello: Hello, sink: Sink) -> RankStream:
         """Open a rank's push stream. Its first reply is STREAM_OPEN, which comes late if the stream is parked first.
         Raises `Refusal`."""
         self._check_group(hello)
@@ -112,7 +112,7 @@ class ShardLeader:
         open_streams = sum(len(aggregator.streams) for aggregator in self._aggregators.values())
         if open_streams + len(self._parked) >= self.options.streams_max:
             raise self._busy(f"{self.options.streams_max} streams are open already")
-        stream = PushStream(self, hello, sink)
+        stream = RankStream(self, hello, sink)
         if not self._may_judge():
             self._expect_leadership()
             self._park(stream)
@@ -201,7 +201,7 @@ class ShardLeader:
         elif stream.state is StreamState.OPEN:
             if isinstance(stream, InitialStream):
                 self._initial[stream].try_held()
-            elif isinstance(stream, PushStream):
+            elif isinstance(stream, RankStream):
                 self._aggregators[stream.hello.model].try_held(stream)
         self.effects.flush()
 
@@ -475,7 +475,7 @@ class ShardLeader:
     def _busy(self, message: str) -> Refusal:
         return Refusal(Reason.BUSY, message, retry_after_ms=self.options.retry_after_ms)
 
-    def _park(self, stream: PushStream) -> None:
+    def _park(self, stream: RankStream) -> None:
         self.count("streams_parked")
         self._parked[stream] = None
 
@@ -501,7 +501,7 @@ class ShardLeader:
 
     def _handle_result(self, result: Any) -> int | None:
         """Handle one result. Returns the model whose window may have moved, if any."""
-        if isinstance(result, Answer):
+        if isinstance(result, StatusResult):
             self._handle_answer(result)
             return None
         if isinstance(result, Rejected) and result.reason in (RejectReason.AHEAD, RejectReason.MALFORMED):
@@ -515,7 +515,7 @@ class ShardLeader:
             return result.model
         return None
 
-    def _handle_answer(self, answer: Answer) -> None:
+    def _handle_answer(self, answer: StatusResult) -> None:
         """A shard was created, opened or deleted, or has another view or steps."""
         if not answer.changed:
             self.values_changed()
@@ -558,7 +558,7 @@ class ShardLeader:
         stream.state = StreamState.ENDED
         if isinstance(stream, InitialStream):
             self._initial.pop(stream, None)
-        elif isinstance(stream, PushStream):
+        elif isinstance(stream, RankStream):
             self._parked.pop(stream, None)
             if stream.hello.model in self._aggregators:
                 self._aggregators[stream.hello.model].leave(stream)

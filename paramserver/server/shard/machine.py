@@ -44,13 +44,22 @@ from paramserver.server.shard.commands import (
 )
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
-from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.kinds import decode, new_shard
 from paramserver.server.shard.masks import as_logged
 from paramserver.server.shard.rank_values import AddGathered, PutState, ValuesRejected
-from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Result, Several, Stored, Updated
+from paramserver.server.shard.results import (
+    BlockResults,
+    Duplicate,
+    Rejected,
+    RejectReason,
+    Result,
+    StatusResult,
+    Stored,
+    Updated,
+)
 from paramserver.server.shard.state import Shard, Staged, first_info
-from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Hold, Pin, RateFrom
+from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Pin, RateFrom, StepBarrier
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
 
 
@@ -77,14 +86,14 @@ class ShardMachine:
     def apply(self, entry: Entry) -> Result:
         try:
             command = decode(entry.payload)
-        except CommandError as error:
+        except MalformedCommand as error:
             return Rejected(reason=RejectReason.MALFORMED, message=str(error))
         with np.errstate(all="ignore"):
             match command:
                 case UpdateBlock(staged=True):
                     return self._stage(Staged(command, memoryview(entry.payload)))
                 case ApplyStaged():
-                    return Several(tuple(self._apply_staged(command, block) for block in command.blocks))
+                    return BlockResults(tuple(self._apply_staged(command, block) for block in command.blocks))
                 case UpdateBlock():
                     return self._update(command)
                 case InitialBlock():
@@ -222,7 +231,7 @@ class ShardMachine:
         if command.kind is PushKind.GRADIENT:
             try:
                 now = found.update(index, command)
-            except CommandError:
+            except MalformedCommand:
                 return _rejected(command, RejectReason.MALFORMED, version)
             if now.version == version:
                 return Stored(model=command.model, block=command.block, epoch=0)
@@ -252,7 +261,7 @@ class ShardMachine:
 
     # --- models ------------------------------------------------------------------------------------------------------
 
-    def _create(self, command: CreateShard) -> Answer:
+    def _create(self, command: CreateShard) -> StatusResult:
         present = self.shards.get(command.model)
         if present is not None:
             same = present.info.create == command
@@ -261,20 +270,20 @@ class ShardMachine:
             return self._answer(present, ok=same, reason=reason, message=message)
         if self.deleted.has(command.model):
             message = "the model was deleted"
-            return Answer(model=command.model, ok=False, reason=RejectReason.UNKNOWN_MODEL, message=message)
+            return StatusResult(model=command.model, ok=False, reason=RejectReason.UNKNOWN_MODEL, message=message)
         problems = command.spec.validate()
         if problems:
             message = "; ".join(str(problem) for problem in problems)
-            return Answer(model=command.model, ok=False, reason=RejectReason.SPEC, message=message)
+            return StatusResult(model=command.model, ok=False, reason=RejectReason.SPEC, message=message)
         info = first_info(command)
         if not info.fits:
             message = f"blocks {command.first_block} + {command.blocks} are not in the model"
-            return Answer(model=command.model, ok=False, reason=RejectReason.NOT_HERE, message=message)
+            return StatusResult(model=command.model, ok=False, reason=RejectReason.NOT_HERE, message=message)
         shard = new_shard(info, self._spill)
         self.shards = {**self.shards, command.model: shard}
         return self._answer(shard, ok=True, changed=True)
 
-    def _delete(self, command: DeleteShard) -> Answer:
+    def _delete(self, command: DeleteShard) -> StatusResult:
         shard = self.shards.get(command.model)
         if shard is not None and shard.info.create.generation > command.generation:
             return self._answer(shard, ok=False, reason=RejectReason.GENERATION, message="delete")
@@ -284,7 +293,7 @@ class ShardMachine:
         if shard is not None:
             shard.drop()
             self.shards = {model: one for model, one in self.shards.items() if model != command.model}
-        return Answer(model=command.model, ok=True, changed=changed)
+        return StatusResult(model=command.model, ok=True, changed=changed)
 
     def _initial(self, command: InitialBlock) -> Stored | Rejected:
         found = self._find(command.model, command.generation)
@@ -331,34 +340,34 @@ class ShardMachine:
             return RejectReason.MALFORMED
         return RejectReason.EPOCH if command.epoch < shard.private[index].initial_epoch else None
 
-    def _load_rows(self, command: LoadRows) -> Answer:
+    def _load_rows(self, command: LoadRows) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="initial rows")
+            return StatusResult(model=command.model, ok=False, reason=found, message="initial rows")
         if found.info.is_open:
             return self._answer(found, ok=False, reason=RejectReason.ALREADY_OPEN, message="the model is open")
         if command.epoch < max(1, found.private[-1].initial_epoch):
             return self._answer(found, ok=False, reason=RejectReason.EPOCH, message="another client initializes it")
         try:
             found.load_rows(command)
-        except CommandError as error:
+        except MalformedCommand as error:
             return self._answer(found, ok=False, reason=RejectReason.MALFORMED, message=str(error))
         return self._answer(found, ok=True)
 
-    def _revise_tables(self, command: ReviseTables) -> Answer:
+    def _revise_tables(self, command: ReviseTables) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="revise tables")
+            return StatusResult(model=command.model, ok=False, reason=found, message="revise tables")
         try:
             found.revise_tables(command.max_rows)
-        except CommandError as error:
+        except MalformedCommand as error:
             return self._answer(found, ok=False, reason=RejectReason.MALFORMED, message=str(error))
         return self._answer(found, ok=True)
 
-    def _open(self, command: OpenShard) -> Answer:
+    def _open(self, command: OpenShard) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="open")
+            return StatusResult(model=command.model, ok=False, reason=found, message="open")
         if found.info.is_open:
             same = found.info.open_epoch == command.epoch
             message = "" if same else f"open with the values of epoch {found.info.open_epoch}"
@@ -372,10 +381,10 @@ class ShardMachine:
         found.open(command.epoch)
         return self._answer(found, ok=True, changed=True)
 
-    def _set_view(self, command: SetView) -> Answer:
+    def _set_view(self, command: SetView) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="set view")
+            return StatusResult(model=command.model, ok=False, reason=found, message="set view")
         view, now = command.view, found.info.view
         ranks = found.info.create.spec.ranks
         if len(view.lease_epochs) != ranks or len(view.weights) not in (0, ranks):
@@ -389,7 +398,7 @@ class ShardMachine:
         found.set_view(view)
         return self._answer(found, ok=True, changed=True)
 
-    def repeated_answer(self, command: Small) -> Answer | None:
+    def repeated_answer(self, command: Small) -> StatusResult | None:
         """The answer to a command that took effect here before. What is applied is committed, and none of these four
         commands is ever undone, so the answer still holds. None: it must be committed, perhaps again. Any thread may
         call this."""
@@ -411,10 +420,10 @@ class ShardMachine:
 
     # --- steps ------------------------------------------------------------------------------------------------------
 
-    def _hold(self, command: HoldShard) -> Answer:
+    def _hold(self, command: HoldShard) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="hold")
+            return StatusResult(model=command.model, ok=False, reason=found, message="hold")
         steps = found.info.steps
         if command.check_only:
             message = f"{RATE_CHANGES_MAX} changes of the learning rate lie ahead" if steps.full else ""
@@ -432,7 +441,7 @@ class ShardMachine:
                 found, ok=False, reason=RejectReason.PASSED, message=f"step {earliest} is the first that can be"
             )
             return replace(answer, highest_version=earliest)
-        hold = Hold(command.number, command.step)
+        hold = StepBarrier(command.number, command.step)
         if steps.hold == hold:
             return self._answer(found, ok=True)
         if steps.hold is not None and steps.hold.number > command.number:
@@ -440,24 +449,24 @@ class ShardMachine:
         found.set_steps(replace(steps, hold=hold))
         return self._answer(found, ok=True, changed=True, steps=True)
 
-    def _set_rate(self, command: SetRate) -> Answer:
+    def _set_rate(self, command: SetRate) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="set rate")
+            return StatusResult(model=command.model, ok=False, reason=found, message="set rate")
         steps = found.info.steps
         if command.number <= steps.rate_number:
             return self._answer(found, ok=True)
-        if steps.hold != Hold(command.number, command.step):
+        if steps.hold != StepBarrier(command.number, command.step):
             message = f"no hold {command.number} stands at step {command.step}"
             return self._answer(found, ok=False, reason=RejectReason.NUMBER, message=message)
         change = RateFrom(command.step, command.learning_rate)
         found.set_steps(steps.with_rate(command.number, change, found.lowest_version))
         return self._answer(found, ok=True, changed=True, steps=True)
 
-    def _pin(self, command: PinShard) -> Answer:
+    def _pin(self, command: PinShard) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="pin")
+            return StatusResult(model=command.model, ok=False, reason=found, message="pin")
         if not found.info.is_open:
             return self._answer(found, ok=False, reason=RejectReason.NOT_OPEN, message="pin")
         steps = found.info.steps
@@ -477,10 +486,10 @@ class ShardMachine:
         found.set_steps(replace(steps, pin=pin))
         return self._answer(found, ok=True, changed=True, steps=True)
 
-    def _unpin(self, command: UnpinShard) -> Answer:
+    def _unpin(self, command: UnpinShard) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="unpin")
+            return StatusResult(model=command.model, ok=False, reason=found, message="unpin")
         steps = found.info.steps
         if command.number <= steps.pins_ended:
             return self._answer(found, ok=True)
@@ -490,10 +499,10 @@ class ShardMachine:
 
     # --- values of ranks ---------------------------------------------------------------------------------------------
 
-    def _store(self, command: AddGathered | PutState) -> Answer:
+    def _store(self, command: AddGathered | PutState) -> StatusResult:
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
-            return Answer(model=command.model, ok=False, reason=found, message="value of a rank")
+            return StatusResult(model=command.model, ok=False, reason=found, message="value of a rank")
         info = found.info
         if info.index_of(0) is None or command.rank >= info.create.spec.ranks:
             return self._answer(found, ok=False, reason=RejectReason.NOT_HERE, message="no such rank in this group")
@@ -509,7 +518,7 @@ class ShardMachine:
                 found.values = found.values.with_state(command, info.steps.pin, ticks)
         except ValuesRejected as error:
             return self._answer(found, ok=False, reason=RejectReason.TOO_MANY, message=str(error))
-        return Answer(model=command.model, ok=True)
+        return StatusResult(model=command.model, ok=True)
 
     def _find(self, model: int, generation: int) -> Shard | RejectReason:
         shard = self.shards.get(model)
@@ -526,8 +535,8 @@ class ShardMachine:
         reason: RejectReason | None = None,
         message: str = "",
         steps: bool = False,
-    ) -> Answer:
-        return Answer(
+    ) -> StatusResult:
+        return StatusResult(
             model=shard.info.create.model,
             ok=ok,
             changed=changed,

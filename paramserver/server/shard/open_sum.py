@@ -1,10 +1,10 @@
 """The open sum of one (block, step), as the sum thread works on it.
 
 Owns the tree sum, and builds the command from it. Only that thread uses it, except for `abandoned` and `info`, which
-the host sets, and the finished `Summed`. Invariants: sums are fp32, whatever codec contributions arrive in. The last
-addition writes straight into the command's buffer, so no value is copied between the sum and the log; if the model's
-log has another codec, the sum is encoded into the buffer, once for all replicas. The command's CRC is made here, once.
-Must not know: streams, windows, leadership.
+the host sets, and the finished `HeaderlessSum`. Invariants: sums are fp32, whatever codec contributions arrive in. The
+last addition writes straight into the command's buffer, so no value is copied between the sum and the log; if the
+model's log has another codec, the sum is encoded into the buffer, once for all replicas. The command's CRC is made
+here, once. Must not know: streams, windows, leadership.
 """
 
 from __future__ import annotations
@@ -38,24 +38,31 @@ from paramserver.numerics.gradient_codecs import check_size, received
 from paramserver.numerics.norms import NO_NORM, SKIPPED, norm_of
 from paramserver.numerics.sum_tree import TreeSum, weighted
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock, encode_update, new_buffer
+from paramserver.server.shard.commands import (
+    HEADER_BYTES,
+    Buffer,
+    GroupedFields,
+    UpdateBlock,
+    encode_update,
+    new_buffer,
+)
 from paramserver.server.shard.encodings import EncodedBlock
 from paramserver.server.shard.state import ShardInfo
 from paramserver.wire.frames import PushFrame, PushKind
 
 
 @dataclass(frozen=True, slots=True)
-class Complete:
+class SumCommand:
     """Every rank's contribution is in: the command and its CRC32C. `more`: the further commands of an update that is
     too large for one log entry. They may be logged in any order."""
 
     payload: memoryview
     crc: int
-    more: tuple[Complete, ...] = ()
+    more: tuple[SumCommand, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Summed:
+class HeaderlessSum:
     """Every rank's contribution is in, and the command lacks only its header. `body_crc`: of the buffer after the
     header. `norm`: of the block's mean gradient if the step is clipped, or SKIPPED."""
 
@@ -69,11 +76,11 @@ class Summed:
     values: EncodedBlock | None = field(default=None, kw_only=True)
     """The sum within `buffer`, for ranks that update their own copy of the model."""
 
-    def staged(self) -> Complete:
+    def staged(self) -> SumCommand:
         """The command that stages the sum. It takes the place of `complete`."""
         return replace(self, command=replace(self.command, staged=True)).complete()
 
-    def complete(self, norm: float = NO_NORM) -> Complete:
+    def complete(self, norm: float = NO_NORM) -> SumCommand:
         """The command, with the norm of the whole gradient. Call it once; it reads no values."""
         command, buffer = self.command, self.buffer
         if command.grouped is not None:
@@ -84,9 +91,9 @@ class Summed:
             command, buffer = replace(command, kind=PushKind.SKIP), None
         payload = encode_update(command, buffer)
         if buffer is None:
-            return Complete(payload, crc32c(payload))
+            return SumCommand(payload, crc32c(payload))
         header_crc = crc32c(payload[:HEADER_BYTES])
-        return Complete(payload, joined_crc32c(header_crc, self.body_crc, len(payload) - HEADER_BYTES))
+        return SumCommand(payload, joined_crc32c(header_crc, self.body_crc, len(payload) - HEADER_BYTES))
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,14 +140,14 @@ class OpenSum:
         """Memory for one contribution: sums are float32, whatever codec it arrived in."""
         return 4 * info.layout.block_elements(block)
 
-    def take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None:
+    def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:
         """Add a rank's contribution. None while others are missing, or when the sum was abandoned."""
         if self.abandoned:
             return None
         with np.errstate(all="ignore"):
             return self._take(rank, frame)
 
-    def _take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None:
+    def _take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:
         try:
             values = self._checked(rank, frame)
         except Refusal as refusal:
@@ -178,7 +185,7 @@ class OpenSum:
         norm = norm_of(out) / self.info.divisor if self._clips else 0.0
         return self._command(PushKind.GRADIENT, buffer, crc, norm)
 
-    def _take_buffers(self, rank: int, frame: PushFrame, values: Values | None, last: bool) -> Summed | None:
+    def _take_buffers(self, rank: int, frame: PushFrame, values: Values | None, last: bool) -> HeaderlessSum | None:
         """In steps the lowest rank's values count, as rank 0's do in DistributedDataParallel. In rounds all do."""
         info = self.info
         if values is not None and (info.create.spec.mode is Mode.ROUNDS or rank == info.members[0]):
@@ -201,8 +208,8 @@ class OpenSum:
         grouped = self._grouped()
         return new_buffer(self._elements, self._codec, b"" if grouped is None else grouped.trailer)
 
-    def _grouped(self) -> Grouped | None:
-        return Grouped(self._plan, max(self._absent, 0)) if self.info.create.spec.param_groups else None
+    def _grouped(self) -> GroupedFields | None:
+        return GroupedFields(self._plan, max(self._absent, 0)) if self.info.create.spec.param_groups else None
 
     def _beyond(self, total: Flat, peak: float) -> bool:
         """Whether the sum must be finite, and is not, or would not be in the log's codec."""
@@ -258,7 +265,7 @@ class OpenSum:
 
     def _command(
         self, kind: PushKind, buffer: Buffer | None = None, crc: int | None = None, norm: float = 0.0
-    ) -> Summed:
+    ) -> HeaderlessSum:
         """`crc`: of the values in `buffer`, if it is known."""
         info = self.info
         command = UpdateBlock(
@@ -283,7 +290,7 @@ class OpenSum:
             body_crc = crc32c(buffer.data[end:], values.crc)  # continued over the trailer
         if kind is PushKind.SKIP or not math.isfinite(norm):
             norm = SKIPPED
-        return Summed(command, buffer, body_crc, norm, self._holds_buffers, values=values)
+        return HeaderlessSum(command, buffer, body_crc, norm, self._holds_buffers, values=values)
 
 
 def check_crc(rank: int, frame: PushFrame, found: int) -> None:

@@ -15,7 +15,7 @@ from paramserver.server.shard.window import SumWindow
 T = TypeVar("T")
 
 
-class Proposer(Protocol):
+class ShardProposer(Protocol):
     """What both gradients and initial values need. `ShardLeader` implements and documents it."""
 
     group: GroupId

@@ -70,7 +70,7 @@ class PutState:
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class GatherState:
     """`values`: by rank. `ranks`: those that have one, as a bit mask. Once it is complete it never changes."""
 
     position: int
@@ -106,14 +106,14 @@ class Gathered:
 
 @dataclass(frozen=True, slots=True)
 class RankValues:
-    gathered: Mapping[tuple[int, str], Gathered]
+    gathered: Mapping[tuple[int, str], GatherState]
     """By position and key."""
     tracked: Mapping[str, Mapping[int, tuple[Record, ...]]] = field(default_factory=dict)
     """By key and rank, in ascending order of steps."""
     tracked_bytes: int = 0
 
     @classmethod
-    def of(cls, gathered: Iterable[Gathered], records: Iterable[Record]) -> Self:
+    def of(cls, gathered: Iterable[GatherState], records: Iterable[Record]) -> Self:
         """The records of each key and rank must be in ascending order of steps."""
         tracked: dict[str, dict[int, tuple[Record, ...]]] = {}
         size = 0
@@ -135,7 +135,7 @@ class RankValues:
         """`members`: the ranks of the view, as a bit mask. `version`: of the first block. Raises ValuesRejected."""
         _check_size(command, min(GATHER_BYTES_MAX, GATHER_RESPONSE_BYTES_MAX // max(1, members.bit_count())))
         name = command.position, command.key
-        gather = self.gathered.get(name) or Gathered(*name, {})
+        gather = self.gathered.get(name) or GatherState(*name, {})
         if gather.complete:
             return self
         gather = gather.with_value(command.rank, command.value)
@@ -189,5 +189,5 @@ def _check_size(command: AddGathered | PutState, limit: int) -> None:
         raise ValuesRejected(f"{sizes}; the limits are {limit} and {KEY_BYTES_MAX}")
 
 
-def _gathered_bytes(gathered: Mapping[tuple[int, str], Gathered]) -> int:
+def _gathered_bytes(gathered: Mapping[tuple[int, str], GatherState]) -> int:
     return sum(one.nbytes for one in gathered.values())

@@ -18,7 +18,7 @@ from paramserver.numerics.codecs import Codec
 from paramserver.server.shard.encodings import Encodings
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.state import Kept, Shard
+from paramserver.server.shard.state import PinnedBlock, Shard
 
 SERVED_KEPT = 8
 """Versions of a block whose pulls are counted; older ones are forgotten."""
@@ -72,7 +72,9 @@ class Waiter:
 
     __slots__ = ("_reads", "behind", "key", "version", "wake")
 
-    def __init__(self, reads: Reads, key: tuple[int, int], version: int, behind: int, wake: Callable[[], None]) -> None:
+    def __init__(
+        self, reads: ShardReads, key: tuple[int, int], version: int, behind: int, wake: Callable[[], None]
+    ) -> None:
         self._reads = reads
         self.behind = behind
         self.key = key
@@ -84,7 +86,7 @@ class Waiter:
         self._reads.forget(self)
 
 
-class Reads:
+class ShardReads:
     def __init__(self, machine: ShardMachine, options: LeaderOptions) -> None:
         self._machine = machine
         self._options = options
@@ -294,7 +296,7 @@ def _check_part(shard: Shard, index: int, part: int) -> None:
         raise invalid("part", f"0 to {shard.slots_of(index)} with this optimizer", part)
 
 
-def _part_of(shard: Shard, kept: Kept, part: int) -> Value:
+def _part_of(shard: Shard, kept: PinnedBlock, part: int) -> Value:
     if not part:
         return Value(kept.version, Encodings(kept.weights, kept.crc), kept.scalars, records=bool(shard.values.tracked))
     array = kept.slots[part - 1]

@@ -107,7 +107,7 @@ class Stored:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
+class StatusResult:
     """The result of all other commands. `changed`: the state changed; a repetition is ok and changes nothing. `steps`:
     only the part bound to steps changed (`step_state.py`), so sums and streams go on."""
 
@@ -125,23 +125,23 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
-class Several:
+class BlockResults:
     """The result of `ApplyStaged`: one for each of its blocks."""
 
     results: tuple[Updated | Duplicate | Rejected | Stored, ...]
 
 
-Result: TypeAlias = Updated | Duplicate | Rejected | Stored | Answer | Several
+Result: TypeAlias = Updated | Duplicate | Rejected | Stored | StatusResult | BlockResults
 
 
 def each(result: Result) -> tuple[Result, ...]:
     """The results of a command, block by block."""
-    return result.results if isinstance(result, Several) else (result,)
+    return result.results if isinstance(result, BlockResults) else (result,)
 
 
 def encode_result(result: Result) -> bytes:
     """As a `ShardResult`, for `Internal.Execute`."""
-    if isinstance(result, Answer):
+    if isinstance(result, StatusResult):
         return pb.ShardResult(
             ok=result.ok,
             reason=result.reason.value if result.reason else "",

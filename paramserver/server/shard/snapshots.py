@@ -6,12 +6,12 @@ for each of its blocks a fixed head, its digests (u64 version, 16 bytes), its sc
 unless it is the same buffer, slots, what is pinned of it; magic again at the end. Formats 1 and 2 are read too: they
 have no `ShardsDeleted` and a bare `CreateShard`, 1 no `ShardSteps`. Format 4 is written only if a model has parameter
 groups or values of ranks, so that older servers can read every other snapshot. It adds, after each shard's blocks, a
-u32 count and that many `Gathered`, then the same for `RankRecord`, each behind its u32 length; a block's head has the
-high bits of its count of scalars. Format 6 is format 4 with tables, and is written only if a model has any: the rows of
-such a shard precede its blocks (`server/shard/tables/shard.py`). Format 7 is format 6 with striped shards, and is written only
-if there are any: each block of such a shard is followed by a u32 length and the command of its staged sum, or by a
-zero. Chunks may be cut anywhere on the way. Invariants: loading gives the same digests as were dumped, or raises;
-nothing of the old state is touched. Must not know: files, networks.
+u32 count and that many `GatherState`, then the same for `RankRecord`, each behind its u32 length; a block's head has
+the high bits of its count of scalars. Format 6 is format 4 with tables, and is written only if a model has any: the
+rows of such a shard precede its blocks (`server/shard/tables/shard.py`). Format 7 is format 6 with striped shards, and
+is written only if there are any: each block of such a shard is followed by a u32 length and the command of its staged
+sum, or by a zero. Chunks may be cut anywhere on the way. Invariants: loading gives the same digests as were dumped, or
+raises; nothing of the old state is touched. Must not know: files, networks.
 """
 
 from __future__ import annotations
@@ -32,11 +32,19 @@ from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.commands import UpdateBlock, create_from_proto, create_to_proto, decode
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import NOTHING_DELETED, Deleted
-from paramserver.server.shard.errors import CommandError, SnapshotDamaged
+from paramserver.server.shard.errors import MalformedCommand, ShardSnapshotCorrupt
 from paramserver.server.shard.kinds import new_shard
-from paramserver.server.shard.rank_values import Gathered, RankValues
-from paramserver.server.shard.state import DIGESTS_KEPT, Kept, Private, Published, Shard, Staged, first_info
-from paramserver.server.shard.step_state import Hold, Pin, RateFrom, Steps
+from paramserver.server.shard.rank_values import GatherState, RankValues
+from paramserver.server.shard.state import (
+    DIGESTS_KEPT,
+    ApplyOnlyState,
+    BlockVersion,
+    PinnedBlock,
+    Shard,
+    Staged,
+    first_info,
+)
+from paramserver.server.shard.step_state import Pin, RateFrom, StepBarrier, StepState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
@@ -122,12 +130,12 @@ def _load_values(reader: _Reader) -> RankValues:
     def parts() -> Iterator[bytes]:
         return (reader.take(reader.count(PART_BYTES_MAX)) for _ in range(reader.count(SHARDS_MAX)))
 
-    gathered = [Gathered.from_proto(pb.Gathered.FromString(data)) for data in parts()]
+    gathered = [GatherState.from_proto(pb.Gathered.FromString(data)) for data in parts()]
     records = tuple(Record.from_proto(pb.RankRecord.FromString(data)) for data in parts())
     return RankValues.of(gathered, records)
 
 
-def _dump_block(seen: Published, own: Private, kept: Kept | None) -> Iterator[Chunk]:
+def _dump_block(seen: BlockVersion, own: ApplyOnlyState, kept: PinnedBlock | None) -> Iterator[Chunk]:
     if seen.previous is None:
         previous = _NONE
     else:
@@ -161,20 +169,20 @@ def _dump_block(seen: Published, own: Private, kept: Kept | None) -> Iterator[Ch
 
 
 def load(chunks: Iterator[memoryview], spill: Path | None = None) -> tuple[list[Shard], Deleted]:
-    """The shards, and what was deleted. Raises `SnapshotDamaged` for anything that `dump` cannot have written."""
+    """The shards, and what was deleted. Raises `ShardSnapshotCorrupt` for anything that `dump` cannot have written."""
     reader = _Reader(chunks)
     try:
         magic = reader.take(len(MAGIC))
         if magic not in (MAGIC_8, MAGIC_7, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
-            raise SnapshotDamaged("not a snapshot of a data group, or of a newer format")
+            raise ShardSnapshotCorrupt("not a snapshot of a data group, or of a newer format")
         count, gone = reader.count(SHARDS_MAX), pb.ShardsDeleted()
         if magic >= MAGIC:
             gone.ParseFromString(reader.take(reader.count(PART_BYTES_MAX)))
         shards = [_load_shard(reader, magic, spill) for _ in range(count)]
         if reader.take(len(MAGIC)) != magic or not reader.at_end():
-            raise SnapshotDamaged("the snapshot does not end where it should")
-    except (CommandError, DecodeError, Refusal, struct.error, ValueError) as error:
-        raise SnapshotDamaged(f"the snapshot does not decode: {error}") from None
+            raise ShardSnapshotCorrupt("the snapshot does not end where it should")
+    except (MalformedCommand, DecodeError, Refusal, struct.error, ValueError) as error:
+        raise ShardSnapshotCorrupt(f"the snapshot does not decode: {error}") from None
     return shards, Deleted(gone.settled, frozenset(gone.models))
 
 
@@ -190,10 +198,10 @@ def _load_shard(reader: _Reader, magic: bytes, spill: Path | None) -> Shard:
         steps_message.ParseFromString(reader.take(reader.count(PART_BYTES_MAX)))
     create = create_from_proto(create_message)
     if create.spec.validate():
-        raise SnapshotDamaged(f"model {create.model}: the spec is not valid")
+        raise ShardSnapshotCorrupt(f"model {create.model}: the spec is not valid")
     info = first_info(create)
     if not info.fits:
-        raise SnapshotDamaged(f"model {create.model}: blocks outside the model")
+        raise ShardSnapshotCorrupt(f"model {create.model}: blocks outside the model")
     shard = new_shard(info, spill)
     is_open, epoch = _OPEN.unpack(reader.take(_OPEN.size))
     shard.info = replace(
@@ -212,7 +220,7 @@ def _load_shard(reader: _Reader, magic: bytes, spill: Path | None) -> Shard:
     return shard
 
 
-def _steps_to_proto(steps: Steps) -> pb.ShardSteps:
+def _steps_to_proto(steps: StepState) -> pb.ShardSteps:
     return pb.ShardSteps(
         hold_number=steps.hold.number if steps.hold is not None else 0,
         hold_step=steps.hold.step if steps.hold is not None else 0,
@@ -224,11 +232,11 @@ def _steps_to_proto(steps: Steps) -> pb.ShardSteps:
     )
 
 
-def _steps_from_proto(message: pb.ShardSteps) -> Steps:
-    hold = Hold(message.hold_number, message.hold_step) if message.hold_number else None
+def _steps_from_proto(message: pb.ShardSteps) -> StepState:
+    hold = StepBarrier(message.hold_number, message.hold_step) if message.hold_number else None
     rates = tuple(RateFrom(one.step, one.learning_rate) for one in message.rates)
     pin = Pin(message.pin_number, message.pin_step) if message.pin_number else None
-    return Steps(hold, message.rate_number, rates, pin, message.pins_ended)
+    return StepState(hold, message.rate_number, rates, pin, message.pins_ended)
 
 
 def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
@@ -236,7 +244,7 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
     version, epoch, crc, previous_crc, has_weights, previous_kind, scalars, digests, kept_kind, parts, high = head
     scalars += high << 8
     if digests > DIGESTS_KEPT or has_weights > _OWN or max(previous_kind, kept_kind) > _SAME:
-        raise SnapshotDamaged(f"block {index}: the head is not ours")
+        raise ShardSnapshotCorrupt(f"block {index}: the head is not ours")
     known = tuple(_DIGEST.unpack(reader.take(_DIGEST.size)) for _ in range(digests))
     numbers = struct.unpack(f"<{scalars}d", reader.take(8 * scalars))
     if not has_weights:
@@ -250,12 +258,12 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
         previous = weights
     for values, expected in ((weights, crc), (previous, previous_crc)):
         if values is not None and crc32c(values.data.cast("B")) != expected:
-            raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: weights do not fit their CRC")
+            raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: weights do not fit their CRC")
     slots = tuple(reader.floats(elements, writeable=True) for _ in range(shard.slots_of(index)))
     if len(numbers) != len(first_scalars(shard.info.layout, shard.info.block_at(index))):
-        raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: {len(numbers)} scalars")
-    shard.private[index] = Private(slots, numbers, epoch, parts or 1)
-    shard.published[index] = Published(
+        raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: {len(numbers)} scalars")
+    shard.private[index] = ApplyOnlyState(slots, numbers, epoch, parts or 1)
+    shard.published[index] = BlockVersion(
         version,
         weights,
         crc,
@@ -266,11 +274,13 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
         clocks=shard.clocks_in(numbers),
     )
     if kept_kind == _SAME:
-        shard.kept[index] = Kept(version, weights, crc, slots, numbers)
+        shard.kept[index] = PinnedBlock(version, weights, crc, slots, numbers)
     elif kept_kind == _OWN:
         shard.kept[index] = _load_kept(reader, shard, index)
     if known and shard.state_digest(index, version, weights) != known[-1][1]:
-        raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: digest of version {version} differs")
+        raise ShardSnapshotCorrupt(
+            f"model {shard.info.create.model} block {index}: digest of version {version} differs"
+        )
 
 
 def _load_staged(reader: _Reader, shard: Shard, index: int) -> Staged | None:
@@ -279,19 +289,23 @@ def _load_staged(reader: _Reader, shard: Shard, index: int) -> Staged | None:
     payload = memoryview(reader.take(size))
     command = decode(payload)
     if not (isinstance(command, UpdateBlock) and command.staged and command.block == shard.info.block_at(index)):
-        raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: another command than a staged sum")
+        raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: another command than a staged sum")
     return Staged(command, payload)
 
 
-def _load_kept(reader: _Reader, shard: Shard, index: int) -> Kept:
+def _load_kept(reader: _Reader, shard: Shard, index: int) -> PinnedBlock:
     version, crc = _KEPT.unpack(reader.take(_KEPT.size))
     count = len(shard.private[index].scalars)
     scalars = struct.unpack(f"<{count}d", reader.take(8 * count))
     elements = shard.elements(index)
     weights = reader.floats(elements)
     if crc32c(weights.data.cast("B")) != crc:
-        raise SnapshotDamaged(f"model {shard.info.create.model} block {index}: pinned weights do not fit their CRC")
-    return Kept(version, weights, crc, tuple(reader.floats(elements) for _ in range(shard.slots_of(index))), scalars)
+        raise ShardSnapshotCorrupt(
+            f"model {shard.info.create.model} block {index}: pinned weights do not fit their CRC"
+        )
+    return PinnedBlock(
+        version, weights, crc, tuple(reader.floats(elements) for _ in range(shard.slots_of(index))), scalars
+    )
 
 
 class _Reader:
@@ -312,7 +326,7 @@ class _Reader:
     def count(self, bound: int) -> int:
         value = int(_COUNT.unpack(self.take(_COUNT.size))[0])
         if value > bound:
-            raise SnapshotDamaged(f"a count of {value}, at most {bound} is possible")
+            raise ShardSnapshotCorrupt(f"a count of {value}, at most {bound} is possible")
         return value
 
     def floats(self, elements: int, *, writeable: bool = False) -> Flat:
@@ -333,7 +347,7 @@ class _Reader:
         while not len(self._rest):
             chunk = next(self._chunks, None)
             if chunk is None:
-                raise SnapshotDamaged("the snapshot ends too early")
+                raise ShardSnapshotCorrupt("the snapshot ends too early")
             self._rest = memoryview(chunk).cast("B")
         part, self._rest = self._rest[:size], self._rest[size:]
         return part

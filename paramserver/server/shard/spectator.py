@@ -7,7 +7,7 @@ from collections.abc import Callable
 from paramserver.consensus.runtime.interface import Outcome
 
 
-class Spectator:
+class StepObserver:
     """Reads no clock and keeps nothing: what leaders have in the simulator."""
 
     def contributed(self, model: int, rank: int, *, first: bool, last: bool) -> None:

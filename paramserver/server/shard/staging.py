@@ -14,8 +14,8 @@ from itertools import groupby
 from paramserver.common.checksum import crc32c
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.server.shard.commands import ApplyStaged, CreateShard, encode
-from paramserver.server.shard.proposer import Proposer
-from paramserver.server.shard.rounds import Round
+from paramserver.server.shard.proposer import ShardProposer
+from paramserver.server.shard.rounds import BlockSum
 
 COMMAND_BYTES_MAX = 16 << 20
 """The weights that one command updates. A snapshot that is being written must have room for all their old versions."""
@@ -27,16 +27,16 @@ class ReleasedSums:
     `refused` is called when the log rejects a command for another reason than being busy.
     """
 
-    def __init__(self, create: CreateShard, leader: Proposer, refused: Callable[[Refused], None]) -> None:
+    def __init__(self, create: CreateShard, leader: ShardProposer, refused: Callable[[Refused], None]) -> None:
         self._create = create
         self._leader = leader
         self._refused = refused
-        self._due: list[Round] = []
+        self._due: list[BlockSum] = []
 
     def __bool__(self) -> bool:
         return bool(self._due)
 
-    def add(self, round_: Round) -> None:
+    def add(self, round_: BlockSum) -> None:
         """Rounds that are added during one event share a command."""
         self._due.append(round_)
         self.propose_again()
@@ -65,13 +65,13 @@ class ReleasedSums:
             payload = encode(command)
             self._leader.propose(payload, crc32c(payload), partial(self._proposed, rounds))
 
-    def _batches(self, rounds: list[Round]) -> Iterator[list[Round]]:
+    def _batches(self, rounds: list[BlockSum]) -> Iterator[list[BlockSum]]:
         size = max(1, COMMAND_BYTES_MAX // self._create.spec.block_bytes)
         for _, alike in groupby(rounds, lambda one: (one.view, one.step, one.norm)):
             same = list(alike)
             yield from (same[start : start + size] for start in range(0, len(same), size))
 
-    def _proposed(self, rounds: list[Round], outcome: Outcome) -> None:
+    def _proposed(self, rounds: list[BlockSum], outcome: Outcome) -> None:
         if isinstance(outcome, Refused) and any(one.alive for one in rounds):
             if outcome.busy:
                 self._due += rounds

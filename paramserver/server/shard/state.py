@@ -26,15 +26,15 @@ from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.optimizers.interface import Checksum, Update
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.shard.commands import CreateShard, Loaded, LoadRows, Target, UpdateBlock
+from paramserver.server.shard.commands import CheckpointOrigin, CommandTarget, CreateShard, LoadRows, UpdateBlock
 from paramserver.server.shard.copy_on_write import BorrowedBlock, CopyOnWriteCost, Lent
 from paramserver.server.shard.encodings import Encodings
-from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.rank_values import NO_VALUES, RankValues
-from paramserver.server.shard.step_state import NO_STEPS, Pin, RateFrom, Steps
+from paramserver.server.shard.step_state import NO_STEPS, Pin, RateFrom, StepState
 from paramserver.wire.block_runs import Runs, below, describe, runs_of, shard_blocks
 from paramserver.wire.frames import NEXT_WEIGHTS_PART
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 
 DIGESTS_KEPT = 8
 """For each block."""
@@ -46,9 +46,9 @@ class ShardInfo:
 
     create: CreateShard
     layout: Layout
-    view: View
+    view: RankView
     open_epoch: int | None = None
-    steps: Steps = NO_STEPS
+    steps: StepState = NO_STEPS
     members: tuple[int, ...] = field(init=False)
     """The ranks that contribute to a step, in ascending order (E1 elastic-ranks)."""
     contributors: int = field(init=False)
@@ -138,7 +138,7 @@ class ShardInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class Published:
+class BlockVersion:
     """One block, readable by any thread. `weights` None: no initial values yet. `previous`: the weights of version -
     1."""
 
@@ -179,7 +179,7 @@ class Published:
 
 
 @dataclass(frozen=True, slots=True)
-class Private:
+class ApplyOnlyState:
     """The part of a block that only the apply thread uses. The value is replaced; each update overwrites the slots,
     unless a snapshot has borrowed them."""
 
@@ -191,7 +191,7 @@ class Private:
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class PinnedBlock:
     """A block as it was at a pinned version: weights and slots are never written again. Any thread may read it."""
 
     version: int
@@ -220,9 +220,9 @@ class Shard:
 
     def __init__(self, info: ShardInfo) -> None:
         self.info = info
-        self.published: list[Published] = [Published(info.first_version) for _ in range(info.size)]
-        self.private: list[Private] = [Private() for _ in range(info.size)]
-        self.kept: list[Kept | None] = [None] * info.size
+        self.published: list[BlockVersion] = [BlockVersion(info.first_version) for _ in range(info.size)]
+        self.private: list[ApplyOnlyState] = [ApplyOnlyState() for _ in range(info.size)]
+        self.kept: list[PinnedBlock | None] = [None] * info.size
         """For each block the pinned version once the block has reached it, and until then the version before, in case
         that step is never finished. Any thread may read it."""
         self.staged: list[Staged | None] = [None] * info.size
@@ -316,7 +316,7 @@ class Shard:
             weights = values.astype(FLOAT)
             weights.flags.writeable = False
             crc = crc32c(weights.data.cast("B"))
-            self.published[index] = Published(
+            self.published[index] = BlockVersion(
                 before.version + 1, weights, crc, before.weights, before.crc, norm=before.norm
             )
         return True
@@ -336,19 +336,19 @@ class Shard:
             self.private[index] = replace(before, scalars=scalars or first_scalars)
         else:
             self._release(index, (*_buffers(self.published[index]), *before.slots))
-            self.private[index] = Private(slots, scalars or first_scalars, epoch, parts=1)
+            self.private[index] = ApplyOnlyState(slots, scalars or first_scalars, epoch, parts=1)
         norm = self.norm_in(self.private[index].scalars)
         ticks = self.clocks_in(self.private[index].scalars)
         version = sum(ticks) if ticks else self.info.first_version
-        self.published[index] = Published(version, weights, crc32c(weights.data.cast("B")), norm=norm, clocks=ticks)
+        self.published[index] = BlockVersion(version, weights, crc32c(weights.data.cast("B")), norm=norm, clocks=ticks)
 
     def load_rows(self, command: LoadRows) -> None:
-        """Store initial rows of a table. Raises `CommandError` before any change."""
-        raise CommandError("the model has no tables")
+        """Store initial rows of a table. Raises `MalformedCommand` before any change."""
+        raise MalformedCommand("the model has no tables")
 
     def revise_tables(self, max_rows: tuple[int, ...]) -> None:
-        """Apply a `ReviseTables`. Raises `CommandError` before any change."""
-        raise CommandError("the model has no tables")
+        """Apply a `ReviseTables`. Raises `MalformedCommand` before any change."""
+        raise MalformedCommand("the model has no tables")
 
     def warnings(self, block: int) -> tuple[str, ...]:
         """What the ranks should log after the block's latest step. Any thread may call it."""
@@ -361,7 +361,7 @@ class Shard:
             self.published[index] = replace(block, digests=(first,))
         self.info = replace(self.info, open_epoch=epoch)
 
-    def set_view(self, view: View) -> None:
+    def set_view(self, view: RankView) -> None:
         self.info = replace(self.info, view=view)
         for index in range(len(self.staged)):
             self.stage(index, None)
@@ -371,7 +371,7 @@ class Shard:
         self._release(index, _payloads(self.staged[index]))
         self.staged[index] = staged
 
-    def set_steps(self, steps: Steps) -> None:
+    def set_steps(self, steps: StepState) -> None:
         if steps.pin != self.info.steps.pin:
             # A reader that sees one pin before and after it reads `kept` has read that pin's blocks.
             self.info = replace(self.info, steps=replace(self.info.steps, pin=None))
@@ -379,17 +379,17 @@ class Shard:
             self.kept = [self._pinned(index, steps.pin) for index in range(len(self.published))]
         self.info = replace(self.info, steps=steps)
 
-    def _pinned(self, index: int, pin: Pin | None) -> Kept | None:
+    def _pinned(self, index: int, pin: Pin | None) -> PinnedBlock | None:
         """The block, if it is at the pinned version or the one before. It is kept by reference; the next update writes
         elsewhere. An asynchronous model is kept as it is when the pin arrives (Y4 one-moment)."""
         block, private = self.published[index], self.private[index]
         if pin is None or block.weights is None or not (block.clocks or block.version in (pin.step - 1, pin.step)):
             return None
-        return Kept(block.version, block.weights, block.crc, private.slots, private.scalars)
+        return PinnedBlock(block.version, block.weights, block.crc, private.slots, private.scalars)
 
-    def update(self, index: int, command: UpdateBlock) -> Published:
+    def update(self, index: int, command: UpdateBlock) -> BlockVersion:
         """Let the optimizer make the next version. Returns what is published now. A subclass may keep the version until
-        further commands have arrived, and raises `CommandError` before any change if the command is malformed."""
+        further commands have arrived, and raises `MalformedCommand` before any change if the command is malformed."""
         block, private = self.published[index], self.private[index]
         if block.weights is None or command.values is None:
             raise ValueError("an update needs weights and values")
@@ -417,11 +417,11 @@ class Shard:
             )
         if slots_out is not private.slots:
             self._release(index, private.slots)
-        self.private[index] = Private(slots_out, (*scalars, *ticks), private.initial_epoch, private.parts)
+        self.private[index] = ApplyOnlyState(slots_out, (*scalars, *ticks), private.initial_epoch, private.parts)
         self._tick(index, command.contributors)
         return self._publish(index, out, crc32c(out.data.cast("B")) if checksum.crc is None else checksum.crc)
 
-    def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> Published:
+    def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> BlockVersion:
         """Raise the version for a skipped or empty step. Only the step's `norm` is stored, if the model keeps it."""
         block, private = self.published[index], self.private[index]
         if norm is not None:
@@ -438,11 +438,11 @@ class Shard:
             scalars[contributors.bit_length() - 1 - self.info.create.spec.ranks] += 1
             self.private[index] = replace(self.private[index], scalars=tuple(scalars))
 
-    def _fresh(self, block: Published) -> Flat:
+    def _fresh(self, block: BlockVersion) -> Flat:
         """New memory for the next version, which no other thread can see yet."""
         return np.empty(block.weights.shape if block.weights is not None else 0, FLOAT)
 
-    def _slots_out(self, index: int, private: Private) -> tuple[Flat, ...]:
+    def _slots_out(self, index: int, private: ApplyOnlyState) -> tuple[Flat, ...]:
         """Where the next slots are written: in place, or to new memory if a snapshot or a pin still needs the old
         ones."""
         kept = self.kept[index]
@@ -452,7 +452,7 @@ class Shard:
             return private.slots
         return tuple(np.empty_like(slot) for slot in private.slots)
 
-    def _publish(self, index: int, weights: Flat, crc: int, encodings: Encodings | None = None) -> Published:
+    def _publish(self, index: int, weights: Flat, crc: int, encodings: Encodings | None = None) -> BlockVersion:
         before = self.published[index]
         if before.previous is not None and before.previous is not before.weights:
             self._release(index, (before.previous,))
@@ -463,7 +463,7 @@ class Shard:
         known = (*before.digests[1 - DIGESTS_KEPT :], (version, self.state_digest(index, version, weights)))
         norm = self.norm_in(self.private[index].scalars)
         ticks = self.clocks_in(self.private[index].scalars) if before.clocks else ()
-        now = Published(version, weights, crc, before.weights, before.crc, known, encodings, norm, ticks)
+        now = BlockVersion(version, weights, crc, before.weights, before.crc, known, encodings, norm, ticks)
         if now.encodings is not None and not self.info.layout.holds_buffers(self.info.block_at(index)):
             for codec in self.wanted:
                 now.encodings.make(codec)
@@ -507,7 +507,7 @@ class Shard:
         for index, (seen, own) in enumerate(zip(self.published, self.private, strict=True)):
             self._release(index, (*_buffers(seen), *own.slots, *_payloads(self.staged[index])))
 
-    def would_cost(self, index: int, target: Target) -> int:
+    def would_cost(self, index: int, target: CommandTarget) -> int:
         """How many more bytes the snapshot being written would cost after a command about that block."""
         if self._borrowed is None:
             return 0
@@ -543,7 +543,7 @@ class Shard:
         return sum(one.nbytes for one in self.kept if one is not None)
 
 
-def _buffers(block: Published) -> tuple[Flat, ...]:
+def _buffers(block: BlockVersion) -> tuple[Flat, ...]:
     held = (block.weights, block.previous if block.previous is not block.weights else None)
     return tuple(buffer for buffer in held if buffer is not None)
 
@@ -554,12 +554,12 @@ def _payloads(staged: Staged | None) -> tuple[memoryview, ...]:
 
 def first_info(create: CreateShard) -> ShardInfo:
     """Of a new shard: its view has number 0 and holds no rank."""
-    view = View(0, 0, (0,) * create.spec.ranks)
+    view = RankView(0, 0, (0,) * create.spec.ranks)
     return ShardInfo(create, Layout(create.spec), view, steps=_first_steps(create.loaded))
 
 
-def _first_steps(loaded: Loaded | None) -> Steps:
+def _first_steps(loaded: CheckpointOrigin | None) -> StepState:
     if loaded is None:
         return NO_STEPS
     rates = tuple(RateFrom(step, rate) for step, rate in loaded.rates)
-    return Steps(rate_number=len(rates), rates=rates)
+    return StepState(rate_number=len(rates), rates=rates)

@@ -16,7 +16,7 @@ RATE_CHANGES_MAX = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
+class StepBarrier:
     """No update of `step` or a later one is applied until the change of that number is here."""
 
     number: int
@@ -40,11 +40,11 @@ class Pin:
 
 
 @dataclass(frozen=True, slots=True)
-class Steps:
+class StepState:
     """`rate_number`: of the last change that was taken. `rates`: ascending, each step once. Pins up to number
     `pins_ended` are over."""
 
-    hold: Hold | None = None
+    hold: StepBarrier | None = None
     rate_number: int = 0
     rates: tuple[RateFrom, ...] = ()
     pin: Pin | None = None
@@ -62,7 +62,7 @@ class Steps:
             found = one.learning_rate
         return found
 
-    def with_rate(self, number: int, change: RateFrom, lowest_version: int) -> Steps:
+    def with_rate(self, number: int, change: RateFrom, lowest_version: int) -> StepState:
         """End the hold, and add the change; it replaces an earlier one of the same step. Rates that no block can need
         any more are dropped; the slowest block is at `lowest_version`."""
         others = [one for one in self.rates if one.step != change.step]
@@ -75,4 +75,4 @@ class Steps:
         return len(self.rates) > RATE_CHANGES_MAX
 
 
-NO_STEPS = Steps()
+NO_STEPS = StepState()

@@ -113,7 +113,7 @@ class ArrivedFrames:
         self.go_on()
 
 
-class PushStream(Stream):
+class RankStream(Stream):
     """`position`: (step, index of the block in the shard) of the last frame that was taken or answered."""
 
     position: tuple[int, int] | None = None

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from paramserver.model.spec import NonFinite
-from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.contents import NamedTensors, packed
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16", "float8_e4m3fn", "float8_e5m2", "int8", "bool"])
 def test_an_array_comes_back_with_its_values(dtype: str) -> None:
     expected = jnp.arange(-6, 6).reshape(3, 4).astype(dtype)
     for given in (expected, np.asarray(expected)):
-        found = Contents(packed({"w": given}, None, NonFinite.REJECT).raw)["w"]
+        found = NamedTensors(packed({"w": given}, None, NonFinite.REJECT).raw)["w"]
         np.testing.assert_array_equal(np.asarray(found, np.float32), np.asarray(expected, np.float32))

@@ -13,7 +13,7 @@ import torch
 from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.model.spec import NonFinite
 from paramserver.worker.publish.checkpoints import read
-from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.contents import NamedTensors, packed
 
 NET = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 3)).bfloat16()
 NET[2].weight = NET[0].weight
@@ -22,7 +22,7 @@ ADAM = {"state": {0: {"exp_avg": torch.ones(3)}}, "param_groups": [{"lr": 0.1}]}
 
 
 def assert_is_the_model(path: Path, key: str | None = None) -> None:
-    found = Contents(packed(read(path, key), None, NonFinite.REJECT).raw).torch()
+    found = NamedTensors(packed(read(path, key), None, NonFinite.REJECT).raw).torch()
     torch.testing.assert_close(found, dict(STATE), rtol=0, atol=0)
 
 

@@ -19,7 +19,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import paramserver
 from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.collectives import backend
-from paramserver.worker.adapters.pytorch.collectives.exchange import BYTES_MAX, Exchange
+from paramserver.worker.adapters.pytorch.collectives.exchange import BYTES_MAX, CollectiveExchange
 from paramserver.worker.api import run_identity
 from tests.adapters import devices
 from tests.adapters.torch.ranks import Job
@@ -370,7 +370,7 @@ def test_a_call_that_was_added_between_two_launches_does_not_get_the_stored_valu
 
 @pytest.mark.parametrize("same", [True, False])
 def test_the_pieces_of_a_value_from_before_and_after_a_restart_are_not_mixed(launch, monkeypatch, same):
-    gather, crashed = Exchange._gather, []
+    gather, crashed = CollectiveExchange._gather, []
 
     def interrupted(exchange, place, start, *arguments):
         if start and dist.get_rank() and not crashed:
@@ -382,7 +382,7 @@ def test_the_pieces_of_a_value_from_before_and_after_a_restart_are_not_mixed(lau
         dist.broadcast(value := torch.full((20_000,), 7 if same or not crashed else 8), 1)
         return value.unique().tolist()
 
-    monkeypatch.setattr(Exchange, "_gather", interrupted)
+    monkeypatch.setattr(CollectiveExchange, "_gather", interrupted)
     for result in launch.start(script):
         assert result == [7] if same else "rank 1 was restarted during broadcast" in result
 

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import paramserver
 from paramserver.torch import DiLoCo, DistributedOptimizer
-from paramserver.worker.adapters.pytorch.groups.exchange import Exchange
+from paramserver.worker.adapters.pytorch.groups.exchange import ShareExchange
 from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, own_group
 
@@ -413,7 +413,7 @@ def train_with_frozen_layer(kind, **options):
             if step == 2 and options["store_frozen"]:
                 net.first.weight.data.mul_(0.5)
             loss_of(outer, worker, step, group).backward()
-            with mock.patch.object(Exchange, "write", autospec=True, side_effect=Exchange.write) as write:
+            with mock.patch.object(ShareExchange, "write", autospec=True, side_effect=ShareExchange.write) as write:
                 optimizer.step()
         return whole(net), len(write.call_args.args[1])
 

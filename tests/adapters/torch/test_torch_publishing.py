@@ -7,11 +7,11 @@ import torch
 
 from paramserver import errors
 from paramserver.model.spec import NonFinite
-from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.contents import NamedTensors, packed
 
 
 def there_and_back(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    return Contents(packed(tensors, None, NonFinite.REJECT).raw).torch()
+    return NamedTensors(packed(tensors, None, NonFinite.REJECT).raw).torch()
 
 
 def test_a_state_dict_comes_back_with_its_types_and_bits() -> None:
@@ -36,7 +36,7 @@ def test_a_state_dict_comes_back_with_its_types_and_bits() -> None:
 def test_float8_is_read_as_the_numbers_that_pytorch_reads() -> None:
     for dtype in (torch.float8_e4m3fn, torch.float8_e5m2):
         codes = torch.arange(256, dtype=torch.uint8).view(dtype)
-        read = Contents(packed({"w": codes}, None, NonFinite.ALLOW).raw)["w"]
+        read = NamedTensors(packed({"w": codes}, None, NonFinite.ALLOW).raw)["w"]
         torch.testing.assert_close(torch.from_numpy(read), codes.float(), rtol=0, atol=0, equal_nan=True)
 
 

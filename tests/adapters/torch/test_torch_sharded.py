@@ -18,7 +18,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
 import paramserver
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.contents import NamedTensors, packed
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
@@ -136,6 +136,6 @@ def test_complete_tensors_are_accepted() -> None:
         "subclass": torch.ones(SIZE).as_subclass(Tagged),
         "expanded": torch.ones(1).expand(SIZE),
     }
-    found = Contents(packed({**tensors, "empty": torch.ones(0, 3)}, None, REJECT).raw)
+    found = NamedTensors(packed({**tensors, "empty": torch.ones(0, 3)}, None, REJECT).raw)
     assert [name for name in tensors if not np.array_equal(found[name], np.ones(SIZE))] == []
     assert found["empty"].shape == (0, 3)

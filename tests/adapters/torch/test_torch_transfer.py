@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 import paramserver
 from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.weights import changes, fingerprint, transfer
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.pull import puller
 from paramserver.worker.push.group_step import GroupStep
 from tests.adapters.devices import DEVICE
@@ -213,10 +213,12 @@ def test_a_parameter_may_be_unfrozen_later_on_one_rank_and_across_a_restart(serv
 
 
 def test_a_model_in_the_released_order_resumes_and_skips_its_frozen_blocks(servers, traffic, monkeypatch):
-    job, net, expected, specs = Job(servers), Tuned(), Tuned(), Weights.specs
+    job, net, expected, specs = Job(servers), Tuned(), Tuned(), ModuleWeights.specs
     order = [name for name, _ in net.named_parameters()][::-1]
     with monkeypatch.context() as released:
-        released.setattr(Weights, "specs", lambda self: sorted(specs(self), key=lambda one: order.index(one.name)))
+        released.setattr(
+            ModuleWeights, "specs", lambda self: sorted(specs(self), key=lambda one: order.index(one.name))
+        )
         with job.wrap(adamw(net, everything=True), net) as optimizer:
             train(net, optimizer, range(2))
     net = Tuned(1)

@@ -13,13 +13,13 @@ from paramserver.consensus.core.configuration import members_of, next_replica_of
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind, Home, ReplicaId
 from paramserver.server.catalogue import commands
 from paramserver.server.catalogue.bootstrap import layout
-from paramserver.server.catalogue.commands import Command, Envelope, OpenSession, RegisterNode
+from paramserver.server.catalogue.commands import Command, CommandEnvelope, OpenSession, RegisterNode
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Placement, Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
-from paramserver.server.catalogue.sessions import Answer
-from paramserver.server.catalogue.state import Node, NodeState
+from paramserver.server.catalogue.sessions import CommandResult
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 SECRET = b"s" * 32
 
@@ -70,24 +70,24 @@ class FakeCluster:
         self.machine = CatalogueMachine(tuple(group for group in self.groups if group))
         self._index = 0
         for node, address in members.items():
-            self.apply(Envelope(RegisterNode(Node(node, address, uuid(node)))))
-        self.session = self.apply(Envelope(OpenSession(b"c" * 16, SECRET, "admin"))).value
+            self.apply(CommandEnvelope(RegisterNode(NodeRecord(node, address, uuid(node)))))
+        self.session = self.apply(CommandEnvelope(OpenSession(b"c" * 16, SECRET, "admin"))).value
         self.sequence = 0
 
     # --- group 0
 
-    def apply(self, envelope: Envelope) -> Answer:
+    def apply(self, envelope: CommandEnvelope) -> CommandResult:
         self._index += 1
         payload = commands.encode(envelope)
         return self.machine.apply(Entry(1, self._index, EntryKind.NORMAL, payload, crc32c(payload)))
 
-    def reshape(self, request: Reshape) -> Answer:
+    def reshape(self, request: Reshape) -> CommandResult:
         self.sequence += 1
-        return self.apply(Envelope(request, self.session, self.sequence, SECRET))
+        return self.apply(CommandEnvelope(request, self.session, self.sequence, SECRET))
 
-    async def commit(self, command: Command) -> Answer:
+    async def commit(self, command: Command) -> CommandResult:
         self._event(f"commit {type(command).__name__}")
-        answer = self.apply(Envelope(command))
+        answer = self.apply(CommandEnvelope(command))
         self._event(f"committed {type(command).__name__}")
         if not answer.ok:
             raise Refusal(Reason(answer.reason), answer.message)
@@ -99,7 +99,7 @@ class FakeCluster:
 
     # --- Hands
 
-    async def survey(self, nodes: Iterable[Node], groups: Iterable[int]) -> Survey:
+    async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[int]) -> Survey:
         known = list(nodes)
         up = frozenset(node.node for node in known if node.node not in self.down and self._stands(node))
         seen = {group: self.observed(group) for group in groups if self._voters_up(group)}
@@ -144,7 +144,7 @@ class FakeCluster:
                 return UnregisteredNode(node, self.folders[node], b"c", address, True)
         raise Refusal(Reason.NOT_READY, f"nobody answers at {address}")
 
-    async def tell(self, node: Node, placement: Placement) -> None:
+    async def tell(self, node: NodeRecord, placement: Placement) -> None:
         await self._reach(node.node, node.node_uuid, "tell")
         self.told[node.node_uuid] = placement.directory
 
@@ -214,7 +214,7 @@ class FakeCluster:
         if node in self.down or self.folders.get(node) != folder:
             raise Refusal(Reason.NOT_READY, f"node {node} does not answer")
 
-    def _stands(self, node: Node) -> bool:
+    def _stands(self, node: NodeRecord) -> bool:
         return node.state is not NodeState.REMOVED and self.folders.get(node.node) == node.node_uuid
 
     def _voters_up(self, group: int) -> list[int]:
@@ -229,13 +229,13 @@ class FakeCluster:
 
     # --- what tests do
 
-    def start(self, node: int, life: int = 0) -> Node:
+    def start(self, node: int, life: int = 0) -> NodeRecord:
         """A server with an empty folder, which waits to be admitted."""
         self.folders[node] = uuid(node, life)
         self.addresses[node] = f"h:{node}"
         self.down.discard(node)
         self.replicas.setdefault(uuid(node, life), set())
-        return Node(node, f"h:{node}", uuid(node, life))
+        return NodeRecord(node, f"h:{node}", uuid(node, life))
 
     def mover(self) -> Mover:
         return Mover(lambda: self.placement, lambda: self.machine.groups, self, self.commit)

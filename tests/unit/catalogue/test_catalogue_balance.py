@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from paramserver.server.catalogue.bootstrap import layout as bootstrap
-from paramserver.server.catalogue.placement.balance import GROUP_BYTES, Host, rounds
+from paramserver.server.catalogue.placement.balance import GROUP_BYTES, NodeCapacity, rounds
 
 GB = 10**9
 
@@ -60,20 +60,21 @@ def draw(source, zones):
     total = source.randint(max(first, 3), 14)
     leaving = set(source.sample(range(1, total + 1), source.randint(0, total - 3)))
     hosts = {
-        node: Host(zone=source.choice(zones) if zones else "", leaving=node in leaving) for node in range(1, total + 1)
+        node: NodeCapacity(zone=source.choice(zones) if zones else "", leaving=node in leaving)
+        for node in range(1, total + 1)
     }
     return hosts, created(first, source.randint(1, 24))
 
 
 @pytest.mark.parametrize("zones", ["", "abc", "abcd"])
 def test_3_to_12_to_3_copies_only_what_it_must_and_ends_even(zones):
-    hosts = {node: Host(zone=zones and zones[node % len(zones)]) for node in range(1, 13)}
+    hosts = {node: NodeCapacity(zone=zones and zones[node % len(zones)]) for node in range(1, 13)}
     sizes = {group: GB + (2 << 20) * (group < 5) for group in range(1, 13)}
     grown, copies = run(hosts, created(3, 12), sizes)
     assert counts(hosts, grown) == ([3] * 12, [1] * 12)
     assert len(grown[0]) == (3 if zones == "abc" else 5)
     assert 0 <= copies - (27 + len(grown[0]) - 3) <= (2 if zones == "abcd" else 0)
-    hosts = {node: Host(zone=host.zone, leaving=node > 3) for node, host in hosts.items()}
+    hosts = {node: NodeCapacity(zone=host.zone, leaving=node > 3) for node, host in hosts.items()}
     shrunk, copies = run(hosts, grown, sizes)
     assert counts(hosts, shrunk) == ([12] * 3, [4] * 3)
     assert (sorted(shrunk[0]), copies) == ([1, 2, 3], 27)
@@ -117,7 +118,7 @@ def test_no_round_exceeds_a_memory_limit_and_an_interrupted_rebalance_ends():
         source = random.Random(seed)
         hosts, layout = draw(source, source.choice(("", "abcd")))
         hosts = {
-            node: Host(zone=host.zone, leaving=host.leaving, room=source.randrange(30 * GB), leads=node % 5 > 0)
+            node: NodeCapacity(zone=host.zone, leaving=host.leaving, room=source.randrange(30 * GB), leads=node % 5 > 0)
             for node, host in hosts.items()
         }
         sizes = {group: source.randrange(3 * GB) for group in layout if group}
@@ -132,13 +133,13 @@ def test_no_round_exceeds_a_memory_limit_and_an_interrupted_rebalance_ends():
 
 
 def test_a_small_node_holds_only_what_fits():
-    hosts = {node: Host(room=2 * GB if node == 1 else 20 * GB) for node in range(1, 5)}
+    hosts = {node: NodeCapacity(room=2 * GB if node == 1 else 20 * GB) for node in range(1, 5)}
     sizes = dict.fromkeys(range(1, 7), GB)
     final, _ = run(hosts, created(3, 6), sizes)
     assert counts(hosts, final)[0][0] == 2
 
 
 def test_draining_several_nodes_copies_each_replica_once():
-    hosts = {node: Host(leaving=node > 3) for node in range(1, 7)}
+    hosts = {node: NodeCapacity(leaving=node > 3) for node in range(1, 7)}
     before = created(6, 6)
     assert run(hosts, before, {}, drain_only=True)[1] == sum(node > 3 for g in range(1, 7) for node in before[g])

@@ -11,11 +11,11 @@ import pytest
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.backups import cuts, pins
-from paramserver.server.catalogue.commands import Envelope, PinModel, TakeCut, decode, encode
+from paramserver.server.catalogue.commands import CommandEnvelope, PinModel, TakeCut, decode, encode
 from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS, LeaseClock
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.catalogue.sessions import Answer
-from paramserver.server.catalogue.state import Pin, PinStage
+from paramserver.server.catalogue.sessions import CommandResult
+from paramserver.server.catalogue.state import PinRecord, PinStage
 from paramserver.server.shard.commands import PinShard, Small
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
 from tests.unit.catalogue.test_catalogue_pins import Groups
@@ -126,10 +126,10 @@ def test_pins_do_not_end_while_a_long_cut_is_taken() -> None:
 def test_all_models_are_pinned_or_none() -> None:
     async def story(world: World) -> None:
         one = await world.opened()
-        two = replace(one, model=9, pin=Pin(4, 3, 8, PinStage.PLACED))
+        two = replace(one, model=9, pin=PinRecord(4, 3, 8, PinStage.PLACED))
         both = TakeCut(7, (PinModel(one.model, 1, 5), PinModel(9, 1, 6)))
         answer = pins.cut({one.model: one, 9: two}, both)
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, CommandResult)
         assert not answer.ok
         found = pins.cut({one.model: one, 9: two}, replace(both, session=8))
         assert isinstance(found, list)
@@ -139,7 +139,7 @@ def test_all_models_are_pinned_or_none() -> None:
 
 
 def test_a_cut_in_a_log_is_read() -> None:
-    command = Envelope(TakeCut(7, (PinModel(1, 2, 10),)))
+    command = CommandEnvelope(TakeCut(7, (PinModel(1, 2, 10),)))
     assert decode(bytes.fromhex(STORED)) == command
     assert encode(command).hex() == STORED
 
@@ -148,7 +148,7 @@ def test_the_time_of_other_pins_begins_anew_when_one_ends() -> None:
     """Models of a cut are saved one after the other."""
 
     async def story(world: World) -> None:
-        first = replace(await world.opened(), pin=Pin(1, 3, 7, PinStage.PLACED))
+        first = replace(await world.opened(), pin=PinRecord(1, 3, 7, PinStage.PLACED))
         second, clock = replace(first, model=9), LeaseClock(lease_ms=2 * PIN_LIFE_MS)
         clock.leading({}, 0)
         assert not clock.due({first.model: first, 9: second}, 0)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue.commands import ClaimRank, CreateModel, ExpireLease, ReleaseRank
-from paramserver.server.catalogue.sessions import Answer
+from paramserver.server.catalogue.sessions import CommandResult
 from tests.unit.catalogue.test_catalogue_machine import Driver, spec
 
 
@@ -16,7 +16,7 @@ def test_who_holds_no_rank_is_not_in_the_view_and_who_comes_back_is() -> None:
     elastic = replace(spec(ranks=3), mode=Mode.ELASTIC)
     model = driver.client("anna", session, CreateModel(elastic)).value
 
-    def claim(rank: int) -> Answer:
+    def claim(rank: int) -> CommandResult:
         return driver.client("anna", session, ClaimRank(model, 1, rank))
 
     def view() -> tuple[int, tuple[int, ...]]:

@@ -7,20 +7,20 @@ from dataclasses import replace
 from paramserver.common.errors import Reason
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue.backups.history import restore
-from paramserver.server.catalogue.commands import Envelope, RestoreHistory, decode, encode
+from paramserver.server.catalogue.commands import CommandEnvelope, RestoreHistory, decode, encode
 from paramserver.server.catalogue.rounds.rosters import set_roster
-from paramserver.server.catalogue.state import Member, PublishedVersion, Round
+from paramserver.server.catalogue.state import Member, RoundRecord, VersionRecord
 from tests.unit.catalogue.test_catalogue_rounds import MODEL, after, member, roster
 
-ROUNDS = tuple(Round(number, 5 + 2 * number, (Member(0, 0, 30), Member(2, 0, 10)), (1,)) for number in range(3))
+ROUNDS = tuple(RoundRecord(number, 5 + 2 * number, (Member(0, 0, 30), Member(2, 0, 10)), (1,)) for number in range(3))
 HISTORY = RestoreHistory(1, 1, ROUNDS)
-VERSIONS = tuple(PublishedVersion(epoch, version, b"d", b"l", version, 9) for epoch, version in ((1, 3), (2, 5)))
+VERSIONS = tuple(VersionRecord(epoch, version, b"d", b"l", version, 9) for epoch, version in ((1, 3), (2, 5)))
 PUBLISHED = replace(MODEL, spec=replace(MODEL.spec, mode=Mode.PUBLISHED), published=VERSIONS)
 
 
 def test_a_command_is_read_as_it_was_written() -> None:
     for command in (HISTORY, RestoreHistory(1, 1, epochs=(1, 7))):
-        assert decode(encode(Envelope(command))).command == command
+        assert decode(encode(CommandEnvelope(command))).command == command
 
 
 def test_rounds_go_on_behind_those_of_before() -> None:

@@ -15,11 +15,11 @@ from paramserver.consensus.core.interface import Entry, EntryKind
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused, Unknown
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import Sgd, adamw
-from paramserver.server.catalogue.leader import Caller, CatalogueLeader
+from paramserver.server.catalogue.leader import CatalogueLeader, SessionProof
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.catalogue.state import Model, Node
-from paramserver.server.shard.commands import CreateShard, Loaded, OpenShard, SetView, Small
+from paramserver.server.catalogue.state import ModelRecord, NodeRecord
+from paramserver.server.shard.commands import CheckpointOrigin, CreateShard, OpenShard, SetView, Small
 from tests.unit import skipping
 
 SPEC = ModelSpec("m", (TensorSpec("w", (3 * 1024,)),), Sgd(0.1), 2, block_bytes=4096)
@@ -45,7 +45,7 @@ class World:
             propose=self.propose,
             execute=self.execute,
             elsewhere=lambda: Refusal(Reason.NOT_LEADER, "elsewhere"),
-            nodes=lambda: {1: Node(1, "a:1", b"u" * 16)},
+            nodes=lambda: {1: NodeRecord(1, "a:1", b"u" * 16)},
             now_ms=lambda: self.now_ms,
             lease_ms=1000,
             lacking=lambda name: self.older,
@@ -73,19 +73,19 @@ class World:
             self.views[group] = command.view.number
         return ShardReply(True, lowest_version=self.lowest[group], view=self.views.get(group, 0))
 
-    def caller(self) -> Caller:
+    def caller(self) -> SessionProof:
         self.sequence += 1
-        return Caller(self.session, self.sequence, SECRET)
+        return SessionProof(self.session, self.sequence, SECRET)
 
     async def started(self) -> World:
         self.leader.leading(1)
         self.session = await self.leader.open_session(b"c" * 16, SECRET, "anna")
         return self
 
-    async def model(self) -> Model:
+    async def model(self) -> ModelRecord:
         return await self.leader.lifecycle.create_model(self.caller(), SPEC)
 
-    async def opened(self) -> Model:
+    async def opened(self) -> ModelRecord:
         model = await self.model()
         claim = await self.leader.lifecycle.claim_initialization(self.caller(), model.model, 1)
         return await self.leader.lifecycle.open_model(self.caller(), model.model, 1, claim.epoch)
@@ -127,7 +127,7 @@ def test_a_model_that_an_older_node_cannot_read_waits_for_its_upgrade() -> None:
         assert (await world.model()).complete  # an optimizer that every version has
         for call in (
             world.leader.lifecycle.create_model(world.caller(), later),
-            world.leader.lifecycle.load_model(world.caller(), new, Loaded(3, ())),
+            world.leader.lifecycle.load_model(world.caller(), new, CheckpointOrigin(3, ())),
         ):
             refusal = await refused(call)
             assert refusal.code == "FAILED_PRECONDITION"
@@ -148,7 +148,7 @@ def test_a_load_has_a_full_lease_after_a_slow_group_has_created_its_shard() -> N
             return world.well(group, command)
 
         world.answer = slowly
-        model = await world.leader.lifecycle.load_model(world.caller(), SPEC, Loaded(3, ()))
+        model = await world.leader.lifecycle.load_model(world.caller(), SPEC, CheckpointOrigin(3, ()))
         world.now_ms = 1800
         await world.leader.expire_due()
         assert model.model in world.machine.models
@@ -330,7 +330,7 @@ async def _now(call: Callable[[], object]) -> object:
 def test_the_members_are_registered() -> None:
     async def story(world: World) -> None:
         await asyncio.sleep(0.01)
-        assert world.machine.nodes == {1: Node(1, "a:1", b"u" * 16)}
+        assert world.machine.nodes == {1: NodeRecord(1, "a:1", b"u" * 16)}
 
     run(story)
 
@@ -350,7 +350,9 @@ def test_a_mismatch_shows_both_specs() -> None:
 @pytest.mark.parametrize("sequence", [0, 2**62])
 def test_sequence_numbers_have_bounds(sequence: int) -> None:
     async def story(world: World) -> None:
-        refusal = await refused(world.leader.lifecycle.create_model(Caller(world.session, sequence, SECRET), SPEC))
+        refusal = await refused(
+            world.leader.lifecycle.create_model(SessionProof(world.session, sequence, SECRET), SPEC)
+        )
         assert refusal.field == "sequence"
 
     run(story)

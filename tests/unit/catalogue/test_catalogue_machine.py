@@ -16,8 +16,8 @@ from paramserver.server.catalogue.commands import (
     ClaimRank,
     ClientCommand,
     Command,
+    CommandEnvelope,
     CreateModel,
-    Envelope,
     ExpireLease,
     ModelOpened,
     OpenSession,
@@ -26,8 +26,8 @@ from paramserver.server.catalogue.commands import (
     ShardCreated,
 )
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.sessions import ANSWERS_MAX, Answer
-from paramserver.server.catalogue.state import Node
+from paramserver.server.catalogue.sessions import ANSWERS_MAX, CommandResult
+from paramserver.server.catalogue.state import NodeRecord
 
 GROUPS = (1, 2, 3)
 BLOCK_BYTES = 4096
@@ -46,22 +46,22 @@ class Driver:
         self.index = 0
         self.sequence = 0
 
-    def raw(self, payload: bytes) -> Answer:
+    def raw(self, payload: bytes) -> CommandResult:
         self.index += 1
         return self.machine.apply(Entry(1, self.index, EntryKind.NORMAL, payload, crc32c(payload)))
 
-    def server(self, command: Command) -> Answer:
-        return self.raw(commands.encode(Envelope(command)))
+    def server(self, command: Command) -> CommandResult:
+        return self.raw(commands.encode(CommandEnvelope(command)))
 
     def session(self, name: str) -> int:
         client = hashlib.sha256(name.encode()).digest()[:16]
         return self.server(OpenSession(client, secret(name), name)).value
 
-    def client(self, name: str, session: int, command: ClientCommand, sequence: int | None = None) -> Answer:
+    def client(self, name: str, session: int, command: ClientCommand, sequence: int | None = None) -> CommandResult:
         if sequence is None:
             self.sequence += 1
             sequence = self.sequence
-        return self.raw(commands.encode(Envelope(command, session, sequence, secret(name))))
+        return self.raw(commands.encode(CommandEnvelope(command, session, sequence, secret(name))))
 
 
 def secret(name: str) -> bytes:
@@ -74,18 +74,18 @@ def driver() -> Driver:
 
 
 @pytest.fixture
-def anna(driver: Driver) -> Callable[..., Answer]:
+def anna(driver: Driver) -> Callable[..., CommandResult]:
     session = driver.session("anna")
     return lambda command, sequence=None: driver.client("anna", session, command, sequence)
 
 
 @pytest.fixture
-def bert(driver: Driver) -> Callable[..., Answer]:
+def bert(driver: Driver) -> Callable[..., CommandResult]:
     session = driver.session("bert")
     return lambda command, sequence=None: driver.client("bert", session, command, sequence)
 
 
-Client = Callable[..., Answer]
+Client = Callable[..., CommandResult]
 
 
 # --- sessions
@@ -338,7 +338,7 @@ def full(driver: Driver) -> CatalogueMachine:
     driver.client("anna", session, ClaimRank(1, 1, 1))
     driver.client("anna", session, ClaimRank(1, 1, 7))
     driver.server(ShardCreated(1, 1, 2))
-    driver.server(RegisterNode(Node(1, "127.0.0.1:7001", b"u" * 16)))
+    driver.server(RegisterNode(NodeRecord(1, "127.0.0.1:7001", b"u" * 16)))
     driver.session("bert")
     return driver.machine
 

@@ -13,9 +13,9 @@ from paramserver.model.spec import TensorSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.commands import (
+    CommandEnvelope,
     CreateModel,
     DeleteModel,
-    Envelope,
     LoadModel,
     ShardDeleted,
     decode,
@@ -23,18 +23,18 @@ from paramserver.server.catalogue.commands import (
 )
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.catalogue.state import Leaving, Model, RateStage
-from paramserver.server.shard.commands import CreateShard, DeleteShard, Loaded, OpenShard, Small
+from paramserver.server.catalogue.state import DeletedModel, ModelRecord, RateStage
+from paramserver.server.shard.commands import CheckpointOrigin, CreateShard, DeleteShard, OpenShard, Small
 from tests.unit.catalogue.test_catalogue_leader import SECRET, SPEC, World, refused, run
 
-FILE = Loaded(7, ((3, 0.5), (9, 0.25)))
+FILE = CheckpointOrigin(7, ((3, 0.5), (9, 0.25)))
 
 
-async def load(world: World, loaded: Loaded = FILE) -> Model:
+async def load(world: World, loaded: CheckpointOrigin = FILE) -> ModelRecord:
     return await world.leader.lifecycle.load_model(world.caller(), SPEC, loaded)
 
 
-async def open_(world: World, model: Model) -> Model:
+async def open_(world: World, model: ModelRecord) -> ModelRecord:
     epoch = model.initialization.epoch
     return await world.leader.lifecycle.open_model(world.caller(), model.model, model.generation, epoch)
 
@@ -51,7 +51,7 @@ async def another(world: World) -> int:
     return await world.leader.open_session(b"e" * 16, SECRET, "bert")
 
 
-def told_of(world: World, model: Model, kind: type) -> list[Small]:
+def told_of(world: World, model: ModelRecord, kind: type) -> list[Small]:
     return [command for _, command in world.told if isinstance(command, kind) and command.model == model.model]
 
 
@@ -71,7 +71,7 @@ def test_a_deletion_is_answered_when_every_group_has_let_go() -> None:
 
         world.leader._leadership.reconciler._execute = held_up  # type: ignore[union-attr]
         deleting = asyncio.create_task(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
-        await until(lambda: world.machine.leaving.get(model.model) == Leaving(model.model, 1, frozenset({3})))
+        await until(lambda: world.machine.leaving.get(model.model) == DeletedModel(model.model, 1, frozenset({3})))
         assert not deleting.done()
         slow.set()
         await deleting
@@ -310,10 +310,15 @@ def test_a_model_whose_groups_lack_values_is_not_opened() -> None:
 
 @pytest.mark.parametrize(
     "loaded",
-    [Loaded(2**62), Loaded(1, ((2, 0.1), (1, 0.1))), Loaded(1, ((2, 0.1), (2, 0.2))), Loaded(1, ((2, -1.0),))],
+    [
+        CheckpointOrigin(2**62),
+        CheckpointOrigin(1, ((2, 0.1), (1, 0.1))),
+        CheckpointOrigin(1, ((2, 0.1), (2, 0.2))),
+        CheckpointOrigin(1, ((2, -1.0),)),
+    ],
     ids=["step", "order", "twice", "rate"],
 )
-def test_a_file_that_cannot_be_is_refused(loaded: Loaded) -> None:
+def test_a_file_that_cannot_be_is_refused(loaded: CheckpointOrigin) -> None:
     async def story(world: World) -> None:
         refusal = await refused(load(world, loaded))
         assert refusal.reason is Reason.INVALID
@@ -327,15 +332,15 @@ def test_a_file_that_cannot_be_is_refused(loaded: Loaded) -> None:
 
 def test_commands_are_read_back() -> None:
     for command in (LoadModel(SPEC, FILE), DeleteModel(3, 2, force=True), DeleteModel(3, 2, loading=True)):
-        envelope = Envelope(command, 1, 2, b"s" * 32)
+        envelope = CommandEnvelope(command, 1, 2, b"s" * 32)
         assert decode(encode(envelope)) == envelope
-    assert decode(encode(Envelope(ShardDeleted(3, 2)))).command == ShardDeleted(3, 2)
+    assert decode(encode(CommandEnvelope(ShardDeleted(3, 2)))).command == ShardDeleted(3, 2)
 
 
 def test_a_snapshot_holds_what_was_loaded_and_what_is_leaving() -> None:
     async def story(world: World) -> None:
         await open_(world, await load(world))
-        await load(world, Loaded(8))
+        await load(world, CheckpointOrigin(8))
         world.answer = lambda _group, _command: Refusal(Reason.NOT_READY, "no leader")
         other = asyncio.create_task(world.leader.lifecycle.create_model(world.caller(), replace(SPEC, name="other")))
         await until(lambda: world.machine.named("other") is not None)
@@ -390,7 +395,7 @@ def test_a_stored_name_is_found_in_whichever_form_it_was_stored() -> None:
         await world.leader.lifecycle.delete_model(world.caller(), other.model, 1, force=False)
         assert world.leader.describe(name=composed) == old
 
-    async def stored(world: World, name: str) -> Model:
+    async def stored(world: World, name: str) -> ModelRecord:
         answer = await world.leader.commit_for(world.caller(), CreateModel(replace(SPEC, name=name)))
         await world.leader._leadership.reconciler.everywhere(answer.value, lambda group: group.view >= 1)  # type: ignore[union-attr]
         return world.leader.describe(model=answer.value)

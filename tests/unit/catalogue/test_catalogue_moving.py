@@ -246,7 +246,7 @@ def test_random_drains_and_replacements_through_crashes_end_whole(seed: int) -> 
             request = source.choice(("add", "drain", "replace", "wipe"))
             try:
                 if request == "add":
-                    plan = planning.Plan(Reshape("add", (cluster.start(first + 1 + number),)))
+                    plan = planning.PlacementPlan(Reshape("add", (cluster.start(first + 1 + number),)))
                 elif request == "drain":
                     plan = draining.drain(cluster.placement, survey, node)
                 elif request == "replace":

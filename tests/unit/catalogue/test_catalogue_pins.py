@@ -9,10 +9,10 @@ import pytest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.backups import pins
-from paramserver.server.catalogue.commands import Envelope, PinAdvanced, PinModel, ReleasePin, decode, encode
+from paramserver.server.catalogue.commands import CommandEnvelope, PinAdvanced, PinModel, ReleasePin, decode, encode
 from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.catalogue.state import Model, PinStage
+from paramserver.server.catalogue.state import ModelRecord, PinStage
 from paramserver.server.shard.commands import HoldShard, PinShard, Small, UnpinShard
 from paramserver.server.shard.results import RejectReason
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
@@ -42,7 +42,7 @@ class Groups:
         return self.world.well(group, command)
 
 
-def now(world: World, model: Model) -> Model:
+def now(world: World, model: ModelRecord) -> ModelRecord:
     return world.machine.models[model.model]
 
 
@@ -98,7 +98,7 @@ def test_a_second_pin_of_a_model_and_one_too_many_are_refused() -> None:
         _, answer = pins.place(await other(pinned), PinModel(9, 1, 3), 1, [pinned] * pins.PINS_MAX)
         assert "the cluster's limit" in answer.message
 
-    async def other(model: Model) -> Model:
+    async def other(model: ModelRecord) -> ModelRecord:
         from dataclasses import replace
 
         return replace(model, model=9, pin=None)
@@ -198,7 +198,7 @@ def test_a_new_leader_of_group_0_gives_a_pin_a_whole_lease_and_ends_it() -> None
 
 @pytest.mark.parametrize("command", [PinModel(1, 2, 7), PinAdvanced(1, 2, 3, 7, PinStage.PLACED), ReleasePin(1, 2, 3)])
 def test_commands_come_back_as_they_were(command: PinModel | PinAdvanced | ReleasePin) -> None:
-    assert decode(encode(Envelope(command))) == Envelope(command)
+    assert decode(encode(CommandEnvelope(command))) == CommandEnvelope(command)
 
 
 def test_a_snapshot_holds_the_pin() -> None:

@@ -14,7 +14,7 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import Outcome
 from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.commands import (
-    Envelope,
+    CommandEnvelope,
     ExpireLease,
     PublishVersion,
     RollBack,
@@ -25,9 +25,9 @@ from paramserver.server.catalogue.commands import (
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.publishing.versions import _kept, available
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.catalogue.sessions import Caller
-from paramserver.server.catalogue.state import Model, PublishedVersion
-from paramserver.server.shard.commands import Loaded, OpenShard
+from paramserver.server.catalogue.sessions import SessionProof
+from paramserver.server.catalogue.state import ModelRecord, VersionRecord
+from paramserver.server.shard.commands import CheckpointOrigin, OpenShard
 from paramserver.worker.publish.staging import weights_spec
 from tests.unit.catalogue.test_catalogue_leader import SECRET, World, refused, run
 
@@ -45,11 +45,11 @@ class Publishing:
         self.rollbacks = 0
         self.sequence = 100
         self.lease_epoch = 0
-        self.model: Model
+        self.model: ModelRecord
 
-    def caller(self) -> Caller:
+    def caller(self) -> SessionProof:
         self.sequence += 1
-        return Caller(self.session, self.sequence, SECRET)
+        return SessionProof(self.session, self.sequence, SECRET)
 
     async def started(self) -> Publishing:
         lifecycle = self.world.leader.lifecycle
@@ -60,13 +60,13 @@ class Publishing:
         self.lease_epoch = (await self.world.leader.claim_rank(self.caller(), self.model.model, 1, 0)).lease_epoch
         return self
 
-    async def staged(self, version: int) -> Model:
+    async def staged(self, version: int) -> ModelRecord:
         spec = weights_spec(f"{self.name}@{version}", 5000, 4096)
-        return await self.world.leader.lifecycle.load_model(self.caller(), spec, Loaded(version, ()))
+        return await self.world.leader.lifecycle.load_model(self.caller(), spec, CheckpointOrigin(version, ()))
 
     async def publish(
-        self, version: int, *, weights: Model | None = None, layout: bytes = LAYOUT, parts: int = 0
-    ) -> Model:
+        self, version: int, *, weights: ModelRecord | None = None, layout: bytes = LAYOUT, parts: int = 0
+    ) -> ModelRecord:
         weights = weights or await self.staged(version)
         command = PublishVersion(
             model=self.model.model,
@@ -83,7 +83,7 @@ class Publishing:
         )
         return await self.world.leader.lifecycle.publish(self.caller(), command)
 
-    async def roll_back(self, version: int) -> Model:
+    async def roll_back(self, version: int) -> ModelRecord:
         command = RollBack(self.model.model, 1, self.lease_epoch, version, self.rollbacks)
         model = await self.world.leader.lifecycle.roll_back(self.caller(), command)
         self.rollbacks = model.rollbacks
@@ -124,7 +124,7 @@ def test_a_version_that_came_as_a_delta_gets_its_whole_later() -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
 
-        async def lead_on(version: int, **more: int) -> Model:
+        async def lead_on(version: int, **more: int) -> ModelRecord:
             delta = await publisher.staged(version)
             command = PublishVersion(
                 model=publisher.model.model,
@@ -187,7 +187,7 @@ def test_who_lost_the_lease_publishes_nothing_and_what_it_sent_goes() -> None:
         other = Publishing(world, await world.leader.open_session(b"e" * 16, SECRET, "bert"))
         with pytest.raises(Refusal, match="rank 0"):
             await other.started()
-        await world.propose(encode(Envelope(ExpireLease(first.model.model, 0, first.lease_epoch))))
+        await world.propose(encode(CommandEnvelope(ExpireLease(first.model.model, 0, first.lease_epoch))))
         assert "p@2" in names(world)
         assert (await refused(first.publish(2, weights=weights))).reason is Reason.STALE_LEASE
         await other.started()
@@ -274,8 +274,8 @@ def test_a_stored_snapshot_is_read() -> None:
     published = copy.named("p")
     assert published is not None
     assert published.published == (
-        PublishedVersion(1, 1, DIGEST, LAYOUT, weights=2, size=20_000),
-        PublishedVersion(1, 2, DIGEST, LAYOUT, weights=4, size=20_000, delta=3, delta_size=40),
+        VersionRecord(1, 1, DIGEST, LAYOUT, weights=2, size=20_000),
+        VersionRecord(1, 2, DIGEST, LAYOUT, weights=4, size=20_000, delta=3, delta_size=40),
     )
     assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()
 
@@ -310,11 +310,11 @@ def test_an_older_server_keeps_weights_from_being_published() -> None:
 def test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest() -> None:
     """P4 bounded-versions."""
     held = tuple(
-        PublishedVersion(1, at, DIGEST, LAYOUT, weights=2 * at, size=100, delta=2 * at + 1, delta_size=10)
+        VersionRecord(1, at, DIGEST, LAYOUT, weights=2 * at, size=100, delta=2 * at + 1, delta_size=10)
         for at in range(1, 7)
     )
 
-    def kept(keep: int, deltas: int, size: int = 0, there: tuple[PublishedVersion, ...] = held) -> list[str]:
+    def kept(keep: int, deltas: int, size: int = 0, there: tuple[VersionRecord, ...] = held) -> list[str]:
         command = PublishVersion(1, 1, 1, 1, 1, 1, DIGEST, LAYOUT, 1, keep, keep_deltas=deltas, keep_bytes=size)
         return [f"{one.version}{'w' * bool(one.weights)}{'d' * bool(one.delta)}" for one in _kept(there, command)]
 
@@ -338,14 +338,14 @@ def test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest() -> None:
 
 def test_commands_come_back_as_they_were() -> None:
     for command in (PublishVersion(1, 2, 3, 4, 5, 6, DIGEST, LAYOUT, 7, 8), RollBack(1, 2, 3, 4)):
-        envelope = Envelope(command, 5, 6, SECRET)
+        envelope = CommandEnvelope(command, 5, 6, SECRET)
         assert decode(encode(envelope)) == envelope
     assert snapshots.FORMAT == 4
 
 
 def test_a_version_that_is_held_by_its_delta_stays_when_its_whole_has_come() -> None:
     command: Any = SimpleNamespace(keep=1, keep_deltas=2, keep_bytes=0, held=(202).to_bytes(8, "little"))
-    kept: tuple[PublishedVersion, ...] = (PublishedVersion(1, 1, b"", b"", 101, 1000, 0, 0),)
+    kept: tuple[VersionRecord, ...] = (VersionRecord(1, 1, b"", b"", 101, 1000, 0, 0),)
     for version in range(2, 10):
-        kept = _kept((*kept, PublishedVersion(1, version, b"", b"", 100 + version, 1000, 200 + version, 10)), command)
+        kept = _kept((*kept, VersionRecord(1, version, b"", b"", 100 + version, 1000, 200 + version, 10)), command)
     assert list(available(kept)) == [2, 9]

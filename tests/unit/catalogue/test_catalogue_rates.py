@@ -11,10 +11,10 @@ import pytest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.types import float32
 from paramserver.server.catalogue import snapshots
-from paramserver.server.catalogue.commands import ChangeRate, Envelope, RateAdvanced, decode, encode
+from paramserver.server.catalogue.commands import ChangeRate, CommandEnvelope, RateAdvanced, decode, encode
 from paramserver.server.catalogue.models import rates
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.catalogue.state import Model, RateChange, RateStage
+from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 from paramserver.server.shard.commands import HoldShard, SetRate, Small
 from paramserver.server.shard.results import RejectReason
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
@@ -165,7 +165,7 @@ def test_changes_of_a_model_come_one_after_the_other() -> None:
 # --- what commands do -----------------------------------------------------------------------------------------------
 
 
-def made(world: World, *commands: RateAdvanced | ChangeRate, model: Model) -> list[bool]:
+def made(world: World, *commands: RateAdvanced | ChangeRate, model: ModelRecord) -> list[bool]:
     answers = []
     for command in commands:
         change = rates.change if isinstance(command, ChangeRate) else rates.advance
@@ -203,7 +203,7 @@ def test_a_change_goes_forward_only() -> None:
 
 @pytest.mark.parametrize("command", [ChangeRate(1, 2, float32(0.1), 7), RateAdvanced(1, 2, 3, 7, RateStage.SETTLED)])
 def test_commands_come_back_as_they_were(command: ChangeRate | RateAdvanced) -> None:
-    assert decode(encode(Envelope(command))) == Envelope(command)
+    assert decode(encode(CommandEnvelope(command))) == CommandEnvelope(command)
 
 
 def test_a_snapshot_holds_the_changes() -> None:

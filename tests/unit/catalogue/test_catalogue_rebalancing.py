@@ -7,9 +7,9 @@ import pytest
 
 import paramserver
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.catalogue.commands import CreateModel, Envelope
+from paramserver.server.catalogue.commands import CommandEnvelope, CreateModel
 from paramserver.server.catalogue.models.lifecycle import MemoryAdmission
-from paramserver.server.catalogue.models.sharding import Rule
+from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.placement.administration import (
     Administration,
     DrainNode,
@@ -38,7 +38,7 @@ def dense(name, gigabytes):
 
 def create(cluster, spec):
     cluster.sequence += 1
-    assert cluster.apply(Envelope(CreateModel(spec), cluster.session, cluster.sequence, SECRET)).ok
+    assert cluster.apply(CommandEnvelope(CreateModel(spec), cluster.session, cluster.sequence, SECRET)).ok
 
 
 def administration(cluster):
@@ -196,7 +196,7 @@ def test_a_move_counts_the_replicas_that_are_on_their_way():
 
 def admit(cluster, spec, admission=None):
     admission = admission or MemoryAdmission(cluster.machine, administration(cluster).survey, lambda: 0)
-    asyncio.run(admission.check(spec, cluster.machine.shards_for(spec, Rule.BY_BYTES)))
+    asyncio.run(admission.check(spec, cluster.machine.shards_for(spec, ShardingRule.BY_BYTES)))
 
 
 def test_a_model_needs_memory_only_on_the_nodes_of_its_groups():

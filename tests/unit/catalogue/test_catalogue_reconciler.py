@@ -14,20 +14,20 @@ from paramserver.server.catalogue.reconciler import (
     ShardReconciler,
     ShardReply,
 )
-from paramserver.server.catalogue.state import Model, Shard
-from paramserver.wire.protos import View
+from paramserver.server.catalogue.state import ModelRecord, ShardRecord
+from paramserver.wire.protos import RankView
 
 SPEC = ModelSpec(name="m", tensors=(TensorSpec("t", (2048,)),), optimizer=sgd(0.1), ranks=1, block_bytes=4096)
 
 
-def model_of(number: int) -> Model:
-    return Model(
+def model_of(number: int) -> ModelRecord:
+    return ModelRecord(
         model=number,
         generation=1,
         spec=SPEC,
-        shards=(Shard(1, 0, 2),),
+        shards=(ShardRecord(1, 0, 2),),
         placement_epoch=1,
-        view=View(1, 0, (0,)),
+        view=RankView(1, 0, (0,)),
         leases=(),
         created=frozenset({1}),
     )
@@ -85,7 +85,7 @@ def test_only_models_of_which_something_was_decided_are_looked_at() -> None:
             await asyncio.sleep(0)
         assert set(poked) == set(models)
         poked.clear()
-        models = {**models, 7: replace(models[7], view=View(2, 0, (1,)))}
+        models = {**models, 7: replace(models[7], view=RankView(2, 0, (1,)))}
         reconciler.poke_all()
         await reconciler.everywhere(7, lambda group: group.view >= 2)
         return poked
@@ -99,13 +99,13 @@ def test_a_group_that_has_confirmed_everything_is_left_alone_while_another_is_aw
 
     async def scenario() -> tuple[int, list[Any]]:
         slow = asyncio.Event()
-        model = Model(
+        model = ModelRecord(
             model=1,
             generation=1,
             spec=SPEC,
-            shards=(Shard(1, 0, 1), Shard(2, 1, 1)),
+            shards=(ShardRecord(1, 0, 1), ShardRecord(2, 1, 1)),
             placement_epoch=1,
-            view=View(1, 0, (0,)),
+            view=RankView(1, 0, (0,)),
             leases=(),
         )
 

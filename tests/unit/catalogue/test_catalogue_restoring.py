@@ -7,14 +7,14 @@ from unittest.mock import patch
 
 from paramserver.common.errors import Reason
 from paramserver.server.catalogue import protos
-from paramserver.server.catalogue.state import AccessToken, Role
+from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.rpc.backup import BackupService
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.unit.catalogue.test_catalogue_leader import World, refused, run
 
-ADMIN = AccessToken("aa", bytes(range(32)), Role.ADMIN)
-ENDING = AccessToken("bb", bytes(32), Role.ADMIN, ends_s=1_800_000_000)
-READER = AccessToken("cc", bytes(32), Role.READER, "run1*")
+ADMIN = AccessToken("aa", bytes(range(32)), TokenRole.ADMIN)
+ENDING = AccessToken("bb", bytes(32), TokenRole.ADMIN, ends_s=1_800_000_000)
+READER = AccessToken("cc", bytes(32), TokenRole.READER, "run1*")
 
 
 def request(*tokens: AccessToken, **more: Any) -> pb.RestoreRequest:
@@ -46,7 +46,7 @@ def test_tokens_that_would_lock_people_out_are_refused() -> None:
         service = BackupService(world.leader, world.machine, secured=True)
         assert "no non-expiring admin token" in (await refused(service.restore(request(ENDING, READER)))).message
         await world.leader.commit(ADMIN)
-        own = await refused(service.restore(request(AccessToken("dd", bytes(32), Role.ADMIN))))
+        own = await refused(service.restore(request(AccessToken("dd", bytes(32), TokenRole.ADMIN))))
         assert own.message == "the cluster already has access tokens, such as aa"
         plain = BackupService(world.leader, world.machine, secured=False)
         assert "without certificates" in (await refused(plain.restore(request(ADMIN)))).message

@@ -8,24 +8,24 @@ from pathlib import Path
 from paramserver.common.errors import Reason
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import Sgd
-from paramserver.server.catalogue.commands import Envelope, SetRoster, decode, encode
+from paramserver.server.catalogue.commands import CommandEnvelope, SetRoster, decode, encode
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.rounds.readiness import Readiness
+from paramserver.server.catalogue.rounds.readiness import RoundReadiness
 from paramserver.server.catalogue.rounds.rosters import set_roster
-from paramserver.server.catalogue.state import Lease, Member, Model, Round, Shard
-from paramserver.wire.protos import View
+from paramserver.server.catalogue.state import Lease, Member, ModelRecord, RoundRecord, ShardRecord
+from paramserver.wire.protos import RankView
 
 STORED = Path(__file__).parents[2] / "compat" / "catalogue-rounds.snapshot"
 SPEC = ModelSpec(
     "m", (TensorSpec("w", (4,)),), Sgd(0.1), 4, mode=Mode.ROUNDS, min_workers=2, grace_ms=1000, block_bytes=4096
 )
-MODEL = Model(
+MODEL = ModelRecord(
     model=1,
     generation=1,
     spec=SPEC,
-    shards=(Shard(1, 0, 1),),
+    shards=(ShardRecord(1, 0, 1),),
     placement_epoch=1,
-    view=View(1, 0, (0,) * 4),
+    view=RankView(1, 0, (0,) * 4),
     leases=(Lease(1, 7, held=True), Lease(1, 8, held=True), Lease(3, 9, held=True), Lease()),
 )
 
@@ -38,14 +38,14 @@ def roster(*members: Member, round_: int = 0, view: int = 1) -> SetRoster:
     return SetRoster(1, 1, view, round_, members)
 
 
-def after(model: Model, command: SetRoster) -> Model:
+def after(model: ModelRecord, command: SetRoster) -> ModelRecord:
     changed, answer = set_roster(model, command)
     assert answer.ok, answer
     return changed
 
 
 def test_a_round_closes_at_once_when_all_are_ready() -> None:
-    readiness = Readiness()
+    readiness = RoundReadiness()
     for rank in (2, 0):
         readiness.ready(MODEL, 0, member(rank), 0)
     assert readiness.due(MODEL, 0) is None
@@ -54,7 +54,7 @@ def test_a_round_closes_at_once_when_all_are_ready() -> None:
 
 
 def test_with_enough_members_it_waits_for_the_grace() -> None:
-    readiness = Readiness()
+    readiness = RoundReadiness()
     readiness.ready(MODEL, 0, member(0), 0)
     assert readiness.standing(MODEL, 5000).closes_in_ms is None, "one is too few"
     readiness.ready(MODEL, 0, member(2), 5000)
@@ -66,7 +66,7 @@ def test_with_enough_members_it_waits_for_the_grace() -> None:
 
 def test_a_member_that_fell_silent_is_waited_for_once() -> None:
     """Its lease may take long to end, and each round would wait for the grace."""
-    readiness = Readiness()
+    readiness = RoundReadiness()
     model = after(MODEL, roster(member(0), member(1), member(2)))
     readiness.standing(model, 0)
     for round_, at_ms, missing in ((1, 5000, (1,)), (2, 12_000, ())):
@@ -80,7 +80,7 @@ def test_a_member_that_fell_silent_is_waited_for_once() -> None:
 
 
 def test_who_is_late_is_told_when_it_can_go_in_step_with_the_others() -> None:
-    readiness = Readiness()
+    readiness = RoundReadiness()
     model = after(MODEL, roster(member(0), member(2)))
     readiness.ready(model, 0, member(1), 0)
     assert readiness.begin_with(model, 1, 5000) == 0, "nobody knows how long a round takes"
@@ -97,7 +97,7 @@ def test_who_is_late_is_told_when_it_can_go_in_step_with_the_others() -> None:
 
 
 def test_a_member_whose_lease_has_ended_is_not_waited_for() -> None:
-    readiness = Readiness()
+    readiness = RoundReadiness()
     readiness.ready(MODEL, 0, member(0), 0)
     readiness.ready(MODEL, 0, member(2), 0)
     gone = replace(MODEL, leases=(MODEL.leases[0], Lease(1, 8), MODEL.leases[2], Lease()))
@@ -105,7 +105,7 @@ def test_a_member_whose_lease_has_ended_is_not_waited_for() -> None:
 
 
 def test_who_is_not_heard_of_is_taken_off_the_roster() -> None:
-    readiness = Readiness()
+    readiness = RoundReadiness()
     begun = after(MODEL, roster(member(0), member(1), member(2)))
     for now_ms in (0, 400, 900):
         for rank in (0, 2):
@@ -118,7 +118,7 @@ def test_who_is_not_heard_of_is_taken_off_the_roster() -> None:
 
 def test_nobody_is_lost_while_nobody_is_heard_of() -> None:
     """A whole cluster without leaders is no member's fault: who is back first waits for the others."""
-    readiness = Readiness()
+    readiness = RoundReadiness()
     begun = after(MODEL, roster(member(0), member(1), member(2)))
     for rank in (0, 1, 2):
         readiness.ready(begun, 0, member(rank), 0)
@@ -130,7 +130,7 @@ def test_nobody_is_lost_while_nobody_is_heard_of() -> None:
 
 
 def test_a_round_that_lost_too_many_takes_those_that_were_late() -> None:
-    readiness = Readiness()
+    readiness = RoundReadiness()
     begun = after(MODEL, roster(member(0), member(2)))
     readiness.ready(begun, 0, member(0), 0)
     for rank in (0, 1):
@@ -140,7 +140,7 @@ def test_a_round_that_lost_too_many_takes_those_that_were_late() -> None:
 
 def test_a_roster_is_a_view_of_one_round_and_is_listed() -> None:
     first = after(MODEL, roster(member(0, 10), member(2, 30)))
-    assert first.view == View(2, 0, (1, 0, 3, 0), (10, 0, 30, 0))
+    assert first.view == RankView(2, 0, (1, 0, 3, 0), (10, 0, 30, 0))
     assert first.rounds[0].late == (1,)
     second = after(first, roster(member(0), member(1), round_=1, view=2))
     assert [(one.round, one.view) for one in second.rounds] == [(0, 2), (1, 3)]
@@ -152,7 +152,7 @@ def test_a_roster_ends_before_it_is_made_again() -> None:
     again = replace(roster(member(0), member(2), view=2), before=((0, 1),))
     assert set_roster(begun, again)[1].reason is Reason.INVALID
     ended = after(begun, roster(view=2))
-    assert (ended.view, ended.rounds) == (View(3, 0, (0,) * 4), begun.rounds)
+    assert (ended.view, ended.rounds) == (RankView(3, 0, (0,) * 4), begun.rounds)
     assert set_roster(ended, roster(view=3))[1].reason is Reason.INVALID
     made = after(ended, replace(again, view=3))
     assert (made.view.number, [one.before for one in made.rounds]) == (4, [(), ((0, 1),)])
@@ -161,7 +161,7 @@ def test_a_roster_ends_before_it_is_made_again() -> None:
 
 def test_another_leader_makes_the_roster_that_was_not_made_again() -> None:
     ended = after(after(MODEL, roster(member(0), member(1), member(2))), roster(view=2))
-    readiness = Readiness()
+    readiness = RoundReadiness()
     for now_ms in (0, 900):
         for rank in (0, 1, 2):
             readiness.ready(ended, 0, member(rank), now_ms)
@@ -187,7 +187,7 @@ def test_a_roster_that_does_not_follow_is_refused() -> None:
 def test_the_command_survives_its_bytes() -> None:
     command = roster(member(0), Member(2, 3, 7, 1 << 40), round_=9, view=4)
     for one in (command, replace(command, before=((0, 3), (7, 1)))):
-        assert decode(encode(Envelope(one))) == Envelope(one)
+        assert decode(encode(CommandEnvelope(one))) == CommandEnvelope(one)
 
 
 def test_a_stored_snapshot_is_read() -> None:
@@ -196,5 +196,5 @@ def test_a_stored_snapshot_is_read() -> None:
     copy.restore(iter([memoryview(STORED.read_bytes())]))
     (model,) = copy.models.values()
     both = tuple(Member(rank, 1, 10 + rank, 400) for rank in range(3))
-    assert model.rounds == (Round(0, 2, both), Round(0, 4, both[:2], late=(2,), before=((0, 1),)))
+    assert model.rounds == (RoundRecord(0, 2, both), RoundRecord(0, 4, both[:2], late=(2,), before=((0, 1),)))
     assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()

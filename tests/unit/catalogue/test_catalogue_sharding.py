@@ -14,12 +14,12 @@ from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import Sgd
 from paramserver.server.catalogue import commands, snapshots
-from paramserver.server.catalogue.commands import BadCommand, CreateModel, Envelope
+from paramserver.server.catalogue.commands import BadCommand, CommandEnvelope, CreateModel
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.models.sharding import Rule, loads, place, shard_bytes
-from paramserver.server.catalogue.state import Model, Shard
+from paramserver.server.catalogue.models.sharding import ShardingRule, loads, place, shard_bytes
+from paramserver.server.catalogue.state import ModelRecord, ShardRecord
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.protos import View, spec_to_proto
+from paramserver.wire.protos import RankView, spec_to_proto
 
 BLOCK = 4096
 COMPAT = Path(__file__).resolve().parents[2] / "compat"
@@ -29,20 +29,20 @@ def spec(elements: int, *, block_bytes: int = BLOCK, name: str = "m") -> ModelSp
     return ModelSpec(name, (TensorSpec("w", (elements,)),), Sgd(0.1), 1, block_bytes=block_bytes)
 
 
-def model(number: int, what: ModelSpec, shards: tuple[Shard, ...]) -> Model:
-    return Model(
-        model=number, generation=1, spec=what, shards=shards, placement_epoch=1, view=View(1, 0, (0,)), leases=()
+def model(number: int, what: ModelSpec, shards: tuple[ShardRecord, ...]) -> ModelRecord:
+    return ModelRecord(
+        model=number, generation=1, spec=what, shards=shards, placement_epoch=1, view=RankView(1, 0, (0,)), leases=()
     )
 
 
-def placed(groups: tuple[int, ...], *specs: ModelSpec) -> list[Model]:
-    models: list[Model] = []
+def placed(groups: tuple[int, ...], *specs: ModelSpec) -> list[ModelRecord]:
+    models: list[ModelRecord] = []
     for number, what in enumerate(specs, start=1):
-        models.append(model(number, what, place(Rule.BY_BYTES, what, number, loads(groups, models))))
+        models.append(model(number, what, place(ShardingRule.BY_BYTES, what, number, loads(groups, models))))
     return models
 
 
-def check_cover(one: Model) -> None:
+def check_cover(one: ModelRecord) -> None:
     covered = [block for shard in one.shards for block in range(shard.first_block, shard.first_block + shard.blocks)]
     assert covered == list(range(Layout(one.spec).blocks))
     assert len({shard.group for shard in one.shards}) == len(one.shards)
@@ -62,7 +62,7 @@ def test_a_new_model_goes_where_least_is() -> None:
     # 2 blocks of 1 MiB in groups 1 and 2; four smaller ones level group 3 with them as far as they go.
     models = placed((1, 2, 3), spec(1 << 19, block_bytes=1 << 20), spec(4 * 1024, name="small"))
     assert {shard.group for shard in models[0].shards} == {1, 2}
-    assert models[1].shards == (Shard(3, 0, 4),)
+    assert models[1].shards == (ShardRecord(3, 0, 4),)
 
 
 def test_the_short_last_block_goes_where_most_is() -> None:
@@ -77,9 +77,9 @@ def test_any_models_leave_groups_within_one_block_of_each_other() -> None:
         groups = tuple(range(1, source.choice((1, 2, 3, 5, 16)) + 1))
         sizes = [source.choice((4096, 8192, 65536)) for _ in range(12)]
         specs = [spec(source.randint(1, 300_000), block_bytes=size, name=str(i)) for i, size in enumerate(sizes)]
-        models: list[Model] = []
+        models: list[ModelRecord] = []
         for number, what in enumerate(specs, start=1):
-            models.append(model(number, what, place(Rule.BY_BYTES, what, number, loads(groups, models))))
+            models.append(model(number, what, place(ShardingRule.BY_BYTES, what, number, loads(groups, models))))
             check_cover(models[-1])
             held = loads(groups, models)
             assert sum(held.values()) == sum(one.spec.parameters * 4 for one in models)
@@ -98,13 +98,13 @@ def create(rule: int) -> bytes:
 
 
 def test_a_command_keeps_its_rule_and_an_unknown_rule_is_refused() -> None:
-    assert commands.decode(create(0)).command == CreateModel(spec(10 * BLOCK // 4), Rule.EVEN)
-    assert commands.decode(create(1)).command == CreateModel(spec(10 * BLOCK // 4), Rule.BY_BYTES)
+    assert commands.decode(create(0)).command == CreateModel(spec(10 * BLOCK // 4), ShardingRule.EVEN)
+    assert commands.decode(create(1)).command == CreateModel(spec(10 * BLOCK // 4), ShardingRule.BY_BYTES)
     with pytest.raises(BadCommand):
         commands.decode(create(3))
-    for rule in Rule:
+    for rule in ShardingRule:
         command = CreateModel(spec(1), rule)
-        assert commands.decode(commands.encode(Envelope(command, 1, 1))).command == command
+        assert commands.decode(commands.encode(CommandEnvelope(command, 1, 1))).command == command
 
 
 def test_a_log_of_an_earlier_build_places_as_it_did() -> None:
@@ -120,8 +120,8 @@ def test_a_log_of_an_earlier_build_places_as_it_did() -> None:
     for index, message in enumerate((opened, first, second), start=1):
         payload = commands.PREFIX + message.SerializeToString()
         assert machine.apply(Entry(1, index, EntryKind.NORMAL, payload, crc32c(payload))).ok
-    assert machine.models[1].shards == (Shard(1, 0, 3), Shard(2, 3, 3), Shard(3, 6, 4))
-    assert machine.models[2].shards == (Shard(2, 0, 1), Shard(3, 1, 1))
+    assert machine.models[1].shards == (ShardRecord(1, 0, 3), ShardRecord(2, 3, 3), ShardRecord(3, 6, 4))
+    assert machine.models[2].shards == (ShardRecord(2, 0, 1), ShardRecord(3, 1, 1))
 
 
 def test_the_same_from_the_same() -> None:
@@ -130,7 +130,7 @@ def test_the_same_from_the_same() -> None:
     again = [replace(one) for one in models]
     held = loads((1, 2, 3), models)
     assert held == loads((1, 2, 3), again)
-    assert place(Rule.BY_BYTES, what, 3, held) == place(Rule.BY_BYTES, what, 3, dict(held))
+    assert place(ShardingRule.BY_BYTES, what, 3, held) == place(ShardingRule.BY_BYTES, what, 3, dict(held))
 
 
 def test_a_machine_that_was_restored_places_as_the_one_that_was_not() -> None:
@@ -144,7 +144,7 @@ def test_a_machine_that_was_restored_places_as_the_one_that_was_not() -> None:
     machine.apply(Entry(1, 1, EntryKind.NORMAL, payload, crc32c(payload)))
 
     def create_at(one: CatalogueMachine, index: int, what: ModelSpec) -> None:
-        payload = commands.encode(Envelope(CreateModel(what), 1, index, b"d" * 32))
+        payload = commands.encode(CommandEnvelope(CreateModel(what), 1, index, b"d" * 32))
         assert one.apply(Entry(1, index, EntryKind.NORMAL, payload, crc32c(payload))).ok
 
     create_at(machine, 2, spec(5000))
@@ -158,15 +158,15 @@ def test_a_machine_that_was_restored_places_as_the_one_that_was_not() -> None:
 
 def test_stripes_deal_the_blocks_in_turn_and_give_the_extra_ones_to_the_emptiest_groups() -> None:
     what, held = spec(7 * BLOCK // 4 + 1), {1: 5 * BLOCK, 2: 0, 3: BLOCK}
-    shards = place(Rule.STRIPES, what, 1, held)
+    shards = place(ShardingRule.STRIPES, what, 1, held)
     assert [(one.group, list(one.numbers)) for one in shards] == [(2, [0, 3, 6]), (3, [1, 4, 7]), (1, [2, 5])]
     assert [shard_bytes(Layout(what), one) for one in shards] == [3 * BLOCK, 2 * BLOCK + 4, 2 * BLOCK]
     small = spec(3 * BLOCK // 4)
-    assert place(Rule.STRIPES, small, 1, held) == place(Rule.BY_BYTES, small, 1, held)
+    assert place(ShardingRule.STRIPES, small, 1, held) == place(ShardingRule.BY_BYTES, small, 1, held)
 
 
 def test_a_stored_snapshot_with_a_striped_model() -> None:
     stored, machine = (COMPAT / "catalogue-7.snapshot").read_bytes(), CatalogueMachine((1, 2, 3))
     machine.restore(iter([memoryview(stored)]))
-    assert machine.models[1].shards == (Shard(1, 0, 4, 3), Shard(2, 1, 3, 3), Shard(3, 2, 3, 3))
+    assert machine.models[1].shards == (ShardRecord(1, 0, 4, 3), ShardRecord(2, 1, 3, 3), ShardRecord(3, 2, 3, 3))
     assert next(snapshots._records(machine.snapshot())).header.format == 7

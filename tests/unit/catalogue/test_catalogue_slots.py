@@ -2,12 +2,12 @@
 
 import asyncio
 
-from paramserver.server.catalogue.slots import Slots
+from paramserver.server.catalogue.slots import ModelSlots
 
 
 def test_a_wanted_model_goes_before_those_that_came_first() -> None:
     async def scenario() -> list[int]:
-        slots, order, go_on = Slots(2, 1), [], asyncio.Event()
+        slots, order, go_on = ModelSlots(2, 1), [], asyncio.Event()
 
         async def work(model: int) -> None:
             async with slots.take(model):
@@ -28,7 +28,7 @@ def test_a_wanted_model_goes_before_those_that_came_first() -> None:
 
 def test_whoever_gives_up_takes_no_slot() -> None:
     async def scenario() -> list[int]:
-        slots, order, go_on = Slots(1, 0), [], asyncio.Event()
+        slots, order, go_on = ModelSlots(1, 0), [], asyncio.Event()
 
         async def work(model: int) -> None:
             async with slots.take(model):

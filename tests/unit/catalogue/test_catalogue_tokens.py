@@ -6,12 +6,12 @@ from paramserver.common.errors import Reason
 from paramserver.server.catalogue import commands, protos, snapshots
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import Placement
-from paramserver.server.catalogue.state import AccessToken, Role
+from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.catalogue.tokens import records
 from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken, change
 
-ADMIN = AccessToken("aa", bytes(range(32)), Role.ADMIN)
-WORKER = AccessToken("bb", bytes(32), Role.WORKER, "run1*", 1_800_000_000)
+ADMIN = AccessToken("aa", bytes(range(32)), TokenRole.ADMIN)
+WORKER = AccessToken("bb", bytes(32), TokenRole.WORKER, "run1*", 1_800_000_000)
 STORED = Path(__file__).parents[2] / "compat" / "catalogue-5.snapshot"
 """As a server wrote it that had both."""
 
@@ -34,29 +34,29 @@ def test_each_change_is_told_to_every_node_and_made_once() -> None:
     placement = with_both()
     assert placement.directory == Placement().directory + 2
     assert [protos.to_token(one) for one in protos.from_directory(placement).tokens] == [ADMIN, WORKER]
-    assert change(placement, ADMIN) == (placement, records.Answer(ok=True))
+    assert change(placement, ADMIN) == (placement, records.CommandResult(ok=True))
     left, answer = change(placement, RevokeToken("aa"))
     assert (answer.ok, list(left.tokens), left.directory) == (True, ["bb"], placement.directory + 1)
-    assert change(left, RevokeToken("aa")) == (left, records.Answer(ok=True))
+    assert change(left, RevokeToken("aa")) == (left, records.CommandResult(ok=True))
 
 
 def test_what_is_no_token_changes_nothing() -> None:
     placement = with_both()
     wrong = {
-        Reason.ALREADY_EXISTS: AccessToken("aa", bytes(32), Role.ADMIN),
-        Reason.INVALID: AccessToken("cc", b"short", Role.READER),
+        Reason.ALREADY_EXISTS: AccessToken("aa", bytes(32), TokenRole.ADMIN),
+        Reason.INVALID: AccessToken("cc", b"short", TokenRole.READER),
     }
     for reason, token in wrong.items():
         same, answer = change(placement, token)
         assert (same, answer.reason) == (placement, reason)
     for number in range(TOKENS_MAX):
-        placement, answer = change(placement, AccessToken(str(number), bytes(32), Role.READER))
+        placement, answer = change(placement, AccessToken(str(number), bytes(32), TokenRole.READER))
     assert answer.reason == Reason.TOO_LARGE
 
 
 def test_commands_are_read_as_they_were_written() -> None:
     for command in (ADMIN, WORKER, RevokeToken("aa")):
-        assert commands.decode(commands.encode(commands.Envelope(command))).command == command
+        assert commands.decode(commands.encode(commands.CommandEnvelope(command))).command == command
 
 
 def test_snapshots_hold_them_and_are_as_before_without() -> None:

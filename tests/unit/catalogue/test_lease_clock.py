@@ -11,17 +11,17 @@ from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import Sgd
 from paramserver.server.catalogue.commands import ExpireLease
 from paramserver.server.catalogue.ranks.leases import LeaseClock, LeaseKey
-from paramserver.server.catalogue.state import InitializationLease, Lease, Model, Shard
-from paramserver.wire.protos import View
+from paramserver.server.catalogue.state import InitializationLease, Lease, ModelRecord, ShardRecord
+from paramserver.wire.protos import RankView
 
 SPEC = ModelSpec("m", (TensorSpec("w", (4,)),), Sgd(0.1), 2)
-BARE = Model(
+BARE = ModelRecord(
     model=1,
     generation=1,
     spec=SPEC,
-    shards=(Shard(1, 0, 1),),
+    shards=(ShardRecord(1, 0, 1),),
     placement_epoch=1,
-    view=View(2, 0, (1, 0)),
+    view=RankView(2, 0, (1, 0)),
     leases=(Lease(), Lease()),
 )
 HELD = {1: replace(BARE, leases=(Lease(1, 7, held=True), Lease()))}

@@ -12,7 +12,7 @@ import pytest
 
 from paramserver.admin import status
 from paramserver.admin.requests import LeftoverView
-from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, Unreachable
+from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
 from paramserver.cli import changes, codes, entry, groups
 from tests.unit.cli.scripted_admin import WHOLE, ScriptedAdmin, group, move
 
@@ -99,7 +99,7 @@ def test_list_as_json(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) 
 
 
 def test_show(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    answering(monkeypatch, NODE, SECOND, Unreachable("h:3", "refused"))
+    answering(monkeypatch, NODE, SECOND, UnreachableNode("h:3", "refused"))
     assert command("group", "show", "1") == codes.OK
     out = capsys.readouterr().out
     assert "leader node 1 (replica 1), term 4" in out
@@ -127,7 +127,7 @@ def test_show_as_json(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFix
 @pytest.mark.parametrize(
     ("answers", "code", "words"),
     [
-        ((Unreachable("h:1", "connection refused"),), codes.UNREACHABLE, "h:1: connection refused"),
+        ((UnreachableNode("h:1", "connection refused"),), codes.UNREACHABLE, "h:1: connection refused"),
         ((NODE,), codes.USAGE, "no node holds a replica of group 9; known groups: 1"),
     ],
 )
@@ -204,6 +204,6 @@ def test_wrong_flags_ask_nobody(
 
 
 def test_who_lacks_a_token_is_not_asked_whether_the_servers_run() -> None:
-    shown = groups.unanswered([Unreachable("a:1", "UNAUTHENTICATED: no access token was sent")])
+    shown = groups.unanswered([UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")])
     assert "PARAMSERVER_ACCESS_TOKEN" in shown.hint
-    assert "that the servers are running" in groups.unanswered([Unreachable("a:1", "connection refused")]).hint
+    assert "that the servers are running" in groups.unanswered([UnreachableNode("a:1", "connection refused")]).hint

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.admin.status import Answer, MemberSnapshot, Unreachable
+from paramserver.admin.status import Answer, MemberSnapshot, UnreachableNode
 from paramserver.cli import codes, entry, health
 from tests.unit.cli.test_cli_status import GROUP, NODE
 
@@ -19,7 +19,7 @@ def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) ->
     return [
         replace(NODE, node=node, groups=(leads if node == 1 else follows,))
         if node in match
-        else Unreachable("127.0.0.1:9", "silent", node)
+        else UnreachableNode("127.0.0.1:9", "silent", node)
         for node in (1, 2, 3)
     ]
 
@@ -46,7 +46,7 @@ def test_where_no_server_answers_nothing_is_said_of_groups(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """They may well be served, such as for those who show a token."""
-    answers = [Unreachable("a:1", "UNAUTHENTICATED: no access token was sent")]
+    answers = [UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")]
     monkeypatch.setattr(health, "look", lambda *_: (answers, {0: 0}))
     assert entry.dispatch(["health", "--servers", "a:1"]) == codes.UNREACHABLE
     assert capsys.readouterr().out == "no answer from a:1: UNAUTHENTICATED: no access token was sent\n"

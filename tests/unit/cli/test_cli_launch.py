@@ -18,7 +18,7 @@ import pytest
 from paramserver.cli.entry import run
 from paramserver.cli.launcher import gpus
 from paramserver.cli.launcher.plan import JobPlan
-from paramserver.cli.launcher.workers import LINE_BYTES_MAX, Lines
+from paramserver.cli.launcher.workers import LINE_BYTES_MAX, LineForwarder
 from paramserver.worker.environment import from_environment, rank_from_environment
 from paramserver.worker.errors import InvalidArgument
 
@@ -161,7 +161,7 @@ def test_lines_have_their_rank_and_output_keeps_its_stream() -> None:
 
 def test_lines() -> None:
     out = io.BytesIO()
-    lines = Lines(b"> ", out)
+    lines = LineForwarder(b"> ", out)
     for piece in (b"a\r", b"\nb", b"c\n\n\r10%", b"\r20%\r", b"x" * (LINE_BYTES_MAX + 1)):
         lines.feed(piece)
     assert out.getvalue() == b"> a\n> bc\n> \n> 10%\n> 20%\n> " + b"x" * LINE_BYTES_MAX + b"\n"

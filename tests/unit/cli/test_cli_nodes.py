@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.admin.requests import ClusterView, Refused, Unreachable
+from paramserver.admin.requests import ClusterView, RequestRejected, Unreachable
 from paramserver.cli import changes, codes, entry
 from tests.unit.cli.scripted_admin import PLANNED, WHOLE, ScriptedAdmin, group, move, node
 
@@ -154,14 +154,14 @@ def test_group_0_that_is_away_for_a_while_is_waited_for(
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (Refused("needs 2; up: 1", "start node 2", code="FAILED_PRECONDITION"), codes.REFUSED),
-        (Refused("no node has the number 9", code="NOT_FOUND"), codes.USAGE),
-        (Refused("node: expected another", code="INVALID_ARGUMENT"), codes.USAGE),
+        (RequestRejected("needs 2; up: 1", "start node 2", code="FAILED_PRECONDITION"), codes.REFUSED),
+        (RequestRejected("no node has the number 9", code="NOT_FOUND"), codes.USAGE),
+        (RequestRejected("node: expected another", code="INVALID_ARGUMENT"), codes.USAGE),
         (Unreachable("nobody answered", "start them"), codes.UNREACHABLE),
     ],
 )
 def test_exit_codes_of_refusals(
-    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], error: Refused | Unreachable, code: int
+    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], error: RequestRejected | Unreachable, code: int
 ) -> None:
     admin.answer = error
     assert command("node", "drain", "2") == code

@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from paramserver.admin.requests import PlannedChange, Refused, Round, Unreachable
+from paramserver.admin.requests import PlannedChange, RebalanceRound, RequestRejected, Unreachable
 from paramserver.cli import changes, codes, entry, rebalance
 from tests.unit.cli.scripted_admin import ScriptedAdmin
 
 NOTHING = PlannedChange((), (), ())
-MOVES = Round(PlannedChange(("group 1: move",), (), (7,)), moves_left=2)
-SETTLED = Round(NOTHING, settled=True, outcome=("node 1: holds 1",))
-SILENT = Refused("node 5 does not respond", "start it", code="FAILED_PRECONDITION", reason="QUORUM")
+MOVES = RebalanceRound(PlannedChange(("group 1: move",), (), (7,)), moves_left=2)
+SETTLED = RebalanceRound(NOTHING, settled=True, outcome=("node 1: holds 1",))
+SILENT = RequestRejected("node 5 does not respond", "start it", code="FAILED_PRECONDITION", reason="QUORUM")
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def run(monkeypatch, capsys):
 
 
 def test_rounds_are_repeated_through_outages_until_settled(run):
-    busy = Round(NOTHING, waiting="moves are in progress (rebalance)")
+    busy = RebalanceRound(NOTHING, waiting="moves are in progress (rebalance)")
     code, out, err, asked = run("rebalance --json --drain 4-6,9", busy, MOVES, SILENT, Unreachable("away"), SETTLED)
     assert (code, list(asked[0].drain), len(asked)) == (codes.OK, [4, 5, 6, 9], 5)
     assert json.loads(out).items() >= {"steps": ["group 1: move"], "moves": [7], "done": True}.items()

@@ -12,7 +12,7 @@ from paramserver.admin.status import (
     NodeSnapshot,
     RankSnapshot,
     ShardSnapshot,
-    Unreachable,
+    UnreachableNode,
     leader_of,
     leaders,
 )
@@ -41,12 +41,12 @@ FOLLOWER = replace(NODE, node=2, groups=(replace(GROUP, replica=2, role="followe
 
 
 def test_picture() -> None:
-    lines = command.lines((NODE, FOLLOWER, Unreachable("127.0.0.1:3", "connection refused")), blocks=True)
+    lines = command.lines((NODE, FOLLOWER, UnreachableNode("127.0.0.1:3", "connection refused")), blocks=True)
     text = "\n".join(lines)
     assert "UNREACHABLE (connection refused)" in text
     assert any(line.startswith("?") for line in lines)
     assert any(
-        line.startswith("3 ") for line in command.lines((NODE, Unreachable("127.0.0.1:3", "connection refused", 3)))
+        line.startswith("3 ") for line in command.lines((NODE, UnreachableNode("127.0.0.1:3", "connection refused", 3)))
     )
     assert "dig\\x0aits" in text
     assert "0:held" in text
@@ -82,7 +82,7 @@ def test_a_full_disk_is_shown_while_it_is_full() -> None:
 
 
 def test_json() -> None:
-    shown = json.loads(json.dumps(command.as_json((NODE, Unreachable("b:1", "gone")))))
+    shown = json.loads(json.dumps(command.as_json((NODE, UnreachableNode("b:1", "gone")))))
     assert shown["leaders"] == {"1": 1}
     assert shown["nodes"][0]["groups"][0]["blocks"][0]["version"] == 7
     assert shown["unreachable"] == [{"address": "b:1", "cause": "gone", "node": 0}]
@@ -114,7 +114,7 @@ def test_members_moves_and_states_of_nodes_are_told() -> None:
         (move(7, 1, 2, 4, stage="swap"),),
         (),
     )
-    answers = (leading, Unreachable("h:2", "refused"), Unreachable("h:6", "refused"))
+    answers = (leading, UnreachableNode("h:2", "refused"), UnreachableNode("h:6", "refused"))
     shown = command.lines(answers, view=view)
     rows = [line.split() for line in shown]
     assert ["1", "1", "1", "5", "node", "4", "joining,", "node", "2", "leaving"] in rows
@@ -152,7 +152,7 @@ def test_tables_keep_to_the_width_with_long_names_and_many_groups() -> None:
     groups = tuple(replace(GROUP, group=at, commit_index=10**9, state_bytes=10**11) for at in range(40))
     crowded = replace(NODE, groups=groups, models=models, address=f"{'node.' * 20}example:7101", disk_full=True)
     for width in (80, 132):
-        shown = command.lines((crowded, Unreachable("b:1", "gone " * 30)), blocks=True, width=width)
+        shown = command.lines((crowded, UnreachableNode("b:1", "gone " * 30)), blocks=True, width=width)
         tables = [line for line in shown if not line.startswith(("!", "group 0 has no leader"))]
         assert max(map(columns, tables)) <= width
     assert any("39:12" in line for line in shown)

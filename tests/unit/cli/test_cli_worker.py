@@ -48,7 +48,7 @@ class Terminal(io.StringIO):
 
 def test_a_run_is_written_down_and_shown(tmp_path: Path) -> None:
     stream, path = io.StringIO(), tmp_path / "record"
-    teller = command.Teller(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(path))
+    teller = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(path))
     for event in STORY:
         teller(event)
     record = records.read(path, 1)
@@ -71,14 +71,14 @@ def test_a_run_is_written_down_and_shown(tmp_path: Path) -> None:
 def test_a_leader_known_by_its_address_alone_is_called_that(tmp_path: Path) -> None:
     """Never "node 0", which there is not."""
     stream = io.StringIO()
-    teller = command.Teller(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
+    teller = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
     teller(events.LeaderChanged(3.6, 2, 0, "127.0.0.1:3", 4))
     assert "* the server at 127.0.0.1:3 leads group 2 now" in stream.getvalue()
     assert list(teller.facts().servers) == ["the server at 127.0.0.1:3 leads 1 group"]
 
 
 def test_no_leader_is_shown_while_a_step_waits() -> None:
-    teller = command.Teller(PlainScreen(io.StringIO(), every_s=0.0), CONFIG, Recorder(None))
+    teller = command.EventReporter(PlainScreen(io.StringIO(), every_s=0.0), CONFIG, Recorder(None))
     teller(events.LeaderChanged(3.0, 2, 3, "127.0.0.1:3", 4))
     teller(next(event for event in STORY if isinstance(event, events.Waiting)))
     assert not teller.facts().servers
@@ -88,7 +88,7 @@ def test_no_leader_is_shown_while_a_step_waits() -> None:
 
 def test_a_worker_of_a_model_that_is_done_says_how_to_start_over(tmp_path: Path) -> None:
     stream = io.StringIO()
-    teller = command.Teller(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
+    teller = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
     teller(events.Started(1.0, 1, 2, 10, 10, 5000, 77))
     assert "nothing to train: model 'digits' is at step 10 of 10 already" in stream.getvalue()
     assert "paramserver model delete digits --servers 127.0.0.1:1" in stream.getvalue()

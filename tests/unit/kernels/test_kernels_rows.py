@@ -5,9 +5,9 @@ import pytest
 
 import paramserver
 from paramserver.numerics import kernels
-from paramserver.numerics.tables.batches import Batch, merged, summed
+from paramserver.numerics.tables.batches import RowGradients, merged, summed
 from paramserver.numerics.tables.keys import distinct, hashed
-from paramserver.numerics.tables.optimizers import Formula, Rule
+from paramserver.numerics.tables.optimizers import Formula, RowUpdateRule
 from paramserver.server.shard.tables.store.arrays import RowArrays
 from tests.unit.rows.rows_helpers import OPTIMIZERS, pages_of, spec_of, whole
 
@@ -28,7 +28,7 @@ def trained(optimizer, dim):
             batches.append(summed(spec, found := distinct(keys), gradients))
             seen.append(found.expand(store.lookup(found.hashes)[1]).tobytes())
         unaligned = memoryview(b"".join([b" ", *merged(spec, batches).buffers()]))[1:]
-        store.apply([Batch.decode(spec, unaligned)], 1 + step % 3, (None, 0.3, 0.0)[step % 3])
+        store.apply([RowGradients.decode(spec, unaligned)], 1 + step % 3, (None, 0.3, 0.0)[step % 3])
         seen += [store.digest(), store.lookup(hashed(np.arange(-90, 90)), step)[1].tobytes()]
     with store.view() as view:
         assert view.intact()
@@ -51,7 +51,11 @@ def test_arguments_that_would_leave_a_buffer_are_rejected(native):
     arrays = RowArrays(spec_of(4, paramserver.sgd(0.1)), 10)
     table, cells, stored = arrays._native, arrays.index.cells, arrays.hashes
     hashes, steps, rows = hashed(np.arange(3)), np.zeros(3, np.int64), np.arange(3, dtype=np.int32)
-    values, sgd, batch = np.zeros((3, 4), np.float32), Rule(Formula.SGD, 1, 1), (hashes, np.zeros(12, np.float32), None)
+    values, sgd, batch = (
+        np.zeros((3, 4), np.float32),
+        RowUpdateRule(Formula.SGD, 1, 1),
+        (hashes, np.zeros(12, np.float32), None),
+    )
     calls = [
         (native.rows_find, cells, stored, hashes, rows[:2]),
         (native.rows_find, cells[:0], stored, hashes, rows.copy()),
@@ -62,7 +66,7 @@ def test_arguments_that_would_leave_a_buffer_are_rejected(native):
         (native.rows_gather, (*table[:4], 5, 0, 1.0), rows, hashes, np.zeros((3, 5), np.float32)),
         (native.rows_gather, (arrays.values[:9], *table[1:]), rows, hashes, values),
         (native.rows_insert, table, rows, hashes, steps, None, 8),
-        (native.rows_update, table, Rule(Formula.ADAM, 1, 1), 0, rows, hashes, values, values.copy()),
+        (native.rows_update, table, RowUpdateRule(Formula.ADAM, 1, 1), 0, rows, hashes, values, values.copy()),
         (native.rows_update, table, (5, *sgd[1:]), 0, rows, hashes, values, values.copy()),
         (native.rows_fingerprint, table[3], hashes, steps, values[:2]),
         (native.rows_distinct, hashes, hashes[:2].copy(), rows.copy()),

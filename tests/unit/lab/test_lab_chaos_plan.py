@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.lab.chaos.faults import all_kinds
-from paramserver.lab.chaos.plan import Entry, Plan
+from paramserver.lab.chaos.plan import Entry, FaultPlan
 from paramserver.lab.chaos.plan_file import LIMITS, PlanError, load, narrowed, parse
 from paramserver.lab.chaos.schedule import drawn, skipped
 from paramserver.lab.chaos.suites import EVERY_KIND, SUITES
@@ -46,7 +46,7 @@ def test_a_kind_that_cannot_be_run_is_refused_with_the_reason() -> None:
 def test_a_plan_is_read_from_toml_and_json(tmp_path: Path) -> None:
     (tmp_path / "mine.toml").write_text(TOML)
     plan = load(tmp_path / "mine.toml")
-    assert plan == Plan(
+    assert plan == FaultPlan(
         name="mine",
         margin=7,
         rest_s=(0.5, 0.75),
@@ -194,5 +194,5 @@ def test_a_space_that_only_looks_like_one_is_named(tmp_path: Path) -> None:
         load(tmp_path / "plan.toml")
 
 
-def parse_toml() -> Plan:
+def parse_toml() -> FaultPlan:
     return parse(tomllib.loads(TOML))

@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.lab.chaos import run as chaos_run
 from paramserver.lab.chaos.nemesis import StageRun
-from paramserver.lab.chaos.plan import Plan
+from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.run import ChaosOptions, run_chaos
 from paramserver.lab.chaos.schedule import StagePlan
 from paramserver.lab.chaos.suites import SUITES
@@ -24,7 +24,7 @@ def options(folder: Path, **changes: Any) -> ChaosOptions:
 def test_a_defect_keeps_the_logs_and_ctrl_c_does_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[BaseException], *, kept: bool
 ) -> None:
-    def broken(_plan: Plan, _stage: StagePlan, _faults: object, *, folder: Path, **_how: object) -> StageRun:
+    def broken(_plan: FaultPlan, _stage: StagePlan, _faults: object, *, folder: Path, **_how: object) -> StageRun:
         folder.mkdir()
         raise error
 
@@ -41,7 +41,7 @@ def test_a_soak_mixes_a_plan_that_has_clusters_of_its_own_for_some_kinds(
 ) -> None:
     drawn: list[str] = []
 
-    def stage(plan: Plan, one: StagePlan, faults: Any, *, folder: Path, **_how: object) -> StageRun:
+    def stage(plan: FaultPlan, one: StagePlan, faults: Any, *, folder: Path, **_how: object) -> StageRun:
         drawn.extend(next(faults).kind.name for _ in range(3))
         return StageRun(one, 0.0, folder)
 

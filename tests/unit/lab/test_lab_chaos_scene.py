@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, Unreachable
+from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
 from paramserver.lab.chaos.scene import BEHIND_MAX, Scene
 from paramserver.processes.errors import DeadlinePassed, Died
 
@@ -52,7 +52,7 @@ def test_a_cluster_in_which_nothing_is_missing_is_whole() -> None:
 @pytest.mark.parametrize(
     ("answers", "said"),
     [
-        ((*WELL[:2], Unreachable("h:3", "no")), "nodes [3] give no answer"),
+        ((*WELL[:2], UnreachableNode("h:3", "no")), "nodes [3] give no answer"),
         (tuple(replace(node, groups=(replace(LEADER, role="follower"),)) for node in WELL), "group 1 has no leader"),
         (second(problem="damaged"), "group 1 on node 2: damaged"),
         (second(forgetful=True), "group 1 on node 2: forgetful"),

@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 
 from paramserver.admin import loads
-from paramserver.admin.status import GroupSnapshot, LoadSnapshot, NodeSnapshot, Unreachable
+from paramserver.admin.status import GroupSnapshot, LoadSnapshot, NodeSnapshot, UnreachableNode
 from paramserver.cli import load as shown
 from paramserver.cli import status as command
 
@@ -41,7 +41,7 @@ READ = LoadSnapshot(pulls=3, pulled_bytes=30, pulls_per_s=1.5, pulled_bytes_per_
 NODES = (
     node(1, CATALOGUE, state(1, 1, leader=1, blocks=4, load=LED), state(2, 1, leader=2, blocks=5), zone="east"),
     node(2, state(1, 2, leader=1, blocks=4, load=READ), state(2, 2, leader=2, blocks=5, load=LED)),
-    Unreachable("h:3", "connection refused", 3),
+    UnreachableNode("h:3", "connection refused", 3),
 )
 
 

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from paramserver.admin import status
-from paramserver.admin.status import NodeSnapshot, Unreachable
+from paramserver.admin.status import NodeSnapshot, UnreachableNode
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
 
 
@@ -46,7 +46,7 @@ def test_a_node_and_one_that_is_not_there(address: str) -> None:
     assert (group.term, group.commit_index, group.applied_index) == (4, 9, 8)
     assert status.block_states((node, nobody), 1) == {(1, 5): {2: status.BlockSnapshot(1, 5, 7, "ab")}}
     assert node.models[0].shards == (status.ShardSnapshot(1, 5, 1),)
-    assert isinstance(nobody, Unreachable)
+    assert isinstance(nobody, UnreachableNode)
     assert nobody.cause == "connection refused: no server is listening"
     assert status.leaders((node, nobody)) == {1: 2}
 
@@ -58,7 +58,7 @@ def test_a_server_that_does_not_know_the_question() -> None:
         server.start()
         answer = status.ask(f"127.0.0.1:{port}", timeout_s=30)
         server.stop(None).wait()
-    assert isinstance(answer, Unreachable)
+    assert isinstance(answer, UnreachableNode)
     assert answer.cause.startswith("UNIMPLEMENTED: ")
 
 

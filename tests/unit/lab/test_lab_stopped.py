@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, Unreachable
+from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
 from paramserver.admin.stopped_groups import Stopped, stopped
 from paramserver.cli import status as command
 from paramserver.cli.groups import stops
@@ -25,7 +25,7 @@ STATE = GroupSnapshot(
     configuration_index=1,
 )
 NODE = NodeSnapshot(1, "h:1", "cafe", "00", 2, "0.1.0", "fsync", (STATE,), (), ())
-GONE = Unreachable("h:3", "refused", 3)
+GONE = UnreachableNode("h:3", "refused", 3)
 
 
 def at(number: int, **changes: object) -> NodeSnapshot:

@@ -11,7 +11,7 @@ import pytest
 
 from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.model.spec import Mode
-from paramserver.server.catalogue.state import Member, Round
+from paramserver.server.catalogue.state import Member, RoundRecord
 from paramserver.server.observe.disk_space import DiskSpace, Space
 from paramserver.server.observe.load import MODELS_MAX as LOADS_MAX
 from paramserver.server.observe.load import Load
@@ -70,7 +70,10 @@ def everything() -> str:
     steps.applied_late(8, 0, 1)
     one = metrics([shard(7, "mine"), asynchronous_shard(8, "async", (1,))], load, steps)
     one._status = status
-    rounds = (Round(3, 4, (Member(1, 1, 1),), late=(0,)), Round(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)))
+    rounds = (
+        RoundRecord(3, 4, (Member(1, 1, 1),), late=(0,)),
+        RoundRecord(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)),
+    )
     model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds)
     one._catalogue = lambda: [model]
     one._gauges = lambda: dict.fromkeys(GAUGES, 1.0)

@@ -7,7 +7,7 @@ import paramserver
 from paramserver.errors import InvalidArgument
 from paramserver.numerics.norms import combined
 from paramserver.numerics.sum_tree import TreeSum
-from paramserver.numerics.tables.batches import Batch, joined, merged, norms
+from paramserver.numerics.tables.batches import RowGradients, joined, merged, norms
 from paramserver.numerics.tables.keys import cut, distinct, hashed, initial_rows, unhashed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.wire import table_frames as frames
@@ -119,19 +119,25 @@ def test_a_batch_is_decoded_or_rejected(admit_after):
     spec = spec_of(admit_after=admit_after)
     batch = batch_of(spec, range(100))
     data = b"".join(batch.buffers())
-    pieces = [Batch.decode(spec, b"".join(piece.buffers())) for piece in batch.pieces(500)]
+    pieces = [RowGradients.decode(spec, b"".join(piece.buffers())) for piece in batch.pieces(500)]
     assert b"".join(joined(spec, pieces).buffers()) == data
-    assert len(Batch.decode(spec, b"".join(Batch.empty(spec).buffers()), range(0))) == 0
+    assert len(RowGradients.decode(spec, b"".join(RowGradients.empty(spec).buffers()), range(0))) == 0
     for bad, buckets in ((data[:-1], None), (data[8:16] + data[8:], None), (data, range(1, 8)), (data, range(7))):
         with pytest.raises(ValueError, match="table 'ids'"):
-            Batch.decode(spec, bad, buckets)
+            RowGradients.decode(spec, bad, buckets)
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 7, 20, 64, 500, 10**6])
 def test_pieces_that_end_anywhere_unpack_like_their_concatenation(piece_bytes):
     draw = np.random.default_rng(piece_bytes)
     specs = [spec_of(), spec_of(1, admit_after=2), spec_of(), spec_of(3), spec_of(40, admit_after=3)]
-    batches = [drawn(specs[0], draw), drawn(specs[1], draw), None, Batch.empty(specs[3]), drawn(specs[4], draw, 20)]
+    batches = [
+        drawn(specs[0], draw),
+        drawn(specs[1], draw),
+        None,
+        RowGradients.empty(specs[3]),
+        drawn(specs[4], draw, 20),
+    ]
     pieces, buckets = [one.data for one in frames.cut(frames.pack(batches), piece_bytes)], [range(8)] * len(specs)
     found = frames.unpack_pieces(specs, buckets, pieces)
     again = [None if parts is None else joined(spec, parts) for spec, parts in zip(specs, found, strict=True)]

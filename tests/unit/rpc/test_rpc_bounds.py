@@ -13,17 +13,17 @@ import numpy as np
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.catalogue.state import Role
+from paramserver.server.catalogue.state import TokenRole
 from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc import calls as calls_module
-from paramserver.server.rpc.admission import Admission, BeyondShare, Busy
-from paramserver.server.rpc.calls import Calls
+from paramserver.server.rpc.admission import Admission, BeyondShare, OverloadPolicy
+from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.connections import connection_of, connections, sever
 from paramserver.server.rpc.lanes import first_of_most
 from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.outbox import REPLIES_MAX, Outbox
-from paramserver.server.rpc.read_budget import Held, NoRoom, WritingRoom
+from paramserver.server.rpc.outbox import REPLIES_MAX, StreamOutbox
+from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom
 from paramserver.server.security.tokens import CALLER, Caller
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus
@@ -52,9 +52,9 @@ def test_limits_are_checked() -> None:
 
 
 def test_a_buffer_that_many_wait_for_counts_once() -> None:
-    held = Held(2 * BLOCK)
+    held = RetainedBuffers(2 * BLOCK)
     shared, own = weights(1), weights(2)
-    outboxes = [Outbox(held, Limits()) for _ in range(5)]
+    outboxes = [StreamOutbox(held, Limits()) for _ in range(5)]
     for outbox in outboxes:
         outbox.reply(applied(0, shared))
     assert held.bytes == BLOCK
@@ -69,8 +69,8 @@ def test_a_buffer_that_many_wait_for_counts_once() -> None:
 
 def test_beyond_its_bound_a_slow_reader_gets_answers_without_weights() -> None:
     """Acknowledged all the same: the worker pulls what it lacks."""
-    held = Held(100 * BLOCK)
-    outbox = Outbox(held, Limits(stream_replies_bytes_max=3 * BLOCK))
+    held = RetainedBuffers(100 * BLOCK)
+    outbox = StreamOutbox(held, Limits(stream_replies_bytes_max=3 * BLOCK))
     for block in range(10):
         outbox.reply(applied(block, weights(block)))
     assert held.bytes == 3 * BLOCK
@@ -84,8 +84,8 @@ def test_beyond_its_bound_a_slow_reader_gets_answers_without_weights() -> None:
 
 
 def test_one_slow_reader_takes_nothing_from_others_and_the_first_reply_always_goes_whole() -> None:
-    held = Held(2 * BLOCK)
-    slow, quick = Outbox(held, Limits()), Outbox(held, Limits())
+    held = RetainedBuffers(2 * BLOCK)
+    slow, quick = StreamOutbox(held, Limits()), StreamOutbox(held, Limits())
     for block in range(4):
         slow.reply(applied(block, weights(block)))
     quick.reply(applied(9, weights(9)))
@@ -101,7 +101,7 @@ def test_one_slow_reader_takes_nothing_from_others_and_the_first_reply_always_go
 
 
 def test_frames_are_not_read_while_many_replies_wait() -> None:
-    outbox = Outbox(Held(BLOCK), Limits())
+    outbox = StreamOutbox(RetainedBuffers(BLOCK), Limits())
     for block in range(REPLIES_MAX):
         assert outbox.room.is_set()
         outbox.reply(applied(block, b""))
@@ -287,7 +287,7 @@ def test_one_identity_gets_its_share_of_each_kind_of_place_and_others_find_the_r
 
 def test_whoever_shows_a_token_counts_by_it_wherever_the_call_comes_from() -> None:
     async def call(admission: Admission, token: str, host: str) -> None:
-        CALLER.set(Caller(f"token {token} (worker)", Role.WORKER, token))
+        CALLER.set(Caller(f"token {token} (worker)", TokenRole.WORKER, token))
         admission.enter(f"ipv4:{host}:1")
 
     async def story() -> None:
@@ -340,7 +340,7 @@ def test_the_time_to_retry_grows_until_as_many_come_as_are_wanted_and_falls_agai
 
     async def story() -> None:
         monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now[0])
-        busy = Busy(Limits(retry_after_ms=100, retry_after_ms_max=5000, refusals_per_s=100))
+        busy = OverloadPolicy(Limits(retry_after_ms=100, retry_after_ms_max=5000, refusals_per_s=100))
         clients, rates = 400, []
         for _ in range(20):
             # Each of them comes again after the time it was told.
@@ -410,7 +410,7 @@ def test_a_call_beyond_the_bound_is_refused_before_its_handler_begins() -> None:
             return pb.ModelDescription()
 
         counters, admission = Counters(), Admission(Limits(calls_max=1))
-        method = Calls(counters, admission).unary(pb.DescribeModelRequest, handler).unary_unary
+        method = MethodHandlers(counters, admission).unary(pb.DescribeModelRequest, handler).unary_unary
         first = asyncio.create_task(method(pb.DescribeModelRequest(name="first").SerializeToString(), Context()))
         await turns()
         refused = Context()
@@ -435,7 +435,7 @@ def test_a_client_that_does_not_read_the_end_loses_its_connection(monkeypatch: p
 
     async def story() -> None:
         counters, admission = Counters(), Admission(Limits())
-        method = Calls(counters, admission, part_ms=20).stream(handler).stream_stream
+        method = MethodHandlers(counters, admission, part_ms=20).stream(handler).stream_stream
         with pytest.raises(asyncio.CancelledError):
             await method(None, Context(reads=False))
         assert severed == [{("127.0.0.1", "9")}]
@@ -458,7 +458,7 @@ def test_a_refusal_whose_client_is_gone_is_no_defect() -> None:
     async def story() -> None:
         counters, admission = Counters(), Admission(Limits())
         with pytest.raises(asyncio.CancelledError):
-            await Calls(counters, admission).stream(handler).stream_stream(None, Gone())
+            await MethodHandlers(counters, admission).stream(handler).stream_stream(None, Gone())
         assert admission.calls == 0
         assert counters.all() == {"refused_busy": 1}
 

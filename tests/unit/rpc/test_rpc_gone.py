@@ -16,7 +16,7 @@ from paramserver.net.channels import open_async_channel
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc import calls as calls_module
 from paramserver.server.rpc.admission import Admission
-from paramserver.server.rpc.calls import Calls
+from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.limits import Limits
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -78,7 +78,7 @@ class Server:
     def __init__(self) -> None:
         self.counters, self.admission = Counters(), Watched()
         self.streams = 0
-        calls = Calls(self.counters, self.admission)
+        calls = MethodHandlers(self.counters, self.admission)
         methods = {"Pull": calls.server_stream(pb.PullRequest, self._pull), "Push": calls.stream(self._push)}
         self.server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
         self.server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("t.S", methods),))
@@ -166,7 +166,7 @@ def test_a_write_that_fails_for_a_client_who_is_there_is_a_defect(
     async def story() -> None:
         counters, context = Counters(), Context()
         with pytest.raises(grpc.aio.AbortError, match="a bug in the server"):
-            await Calls(counters).stream(handler).stream_stream(None, context)
+            await MethodHandlers(counters).stream(handler).stream_stream(None, context)
         assert context.status is grpc.StatusCode.INTERNAL
         assert counters.all() == {"calls_broken_off": 1, "refused_internal": 1}
 

@@ -12,7 +12,7 @@ from paramserver.admin import certificates
 from paramserver.net.lanes import Lane, LaneBroken
 from paramserver.net.tls import certificates_of
 from paramserver.net.tls_socket import secure
-from paramserver.server.rpc.lane_threads import DEDICATED_MAX, POLLERS, Callbacks, LaneThreadPool
+from paramserver.server.rpc.lane_threads import DEDICATED_MAX, POLLERS, LaneCallbacks, LaneThreadPool
 from tests.unit.rpc.test_rpc_lanes import connected
 from tests.unit.transport.test_transport_tls import HOST, files
 
@@ -25,7 +25,9 @@ class Served:
     def __init__(self, pool, ends):
         self.client, server = ends
         self.frames, self.ends = queue.SimpleQueue(), queue.SimpleQueue()
-        callbacks = Callbacks(received=lambda *frame: self.frames.put(frame), sent=lambda: None, ended=self.ends.put)
+        callbacks = LaneCallbacks(
+            received=lambda *frame: self.frames.put(frame), sent=lambda: None, ended=self.ends.put
+        )
         self.carrier = pool.carrier(server, callbacks)
         self.carrier.start()
 

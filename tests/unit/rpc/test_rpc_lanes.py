@@ -18,8 +18,8 @@ from paramserver.server.observe.load import Load
 from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.lanes import PushLane
 from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.outbox import Outbox
-from paramserver.server.rpc.read_budget import Held
+from paramserver.server.rpc.outbox import StreamOutbox
+from paramserver.server.rpc.read_budget import RetainedBuffers
 from paramserver.server.shard.streams import Admitted
 from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
 
@@ -55,7 +55,7 @@ def connected(*, room: int = 0, stall_ms: int = 0, kernel_limit: bool = False) -
     return ends
 
 
-def pushing(server: Lane, stream: Parked, outbox: Outbox) -> PushLane:
+def pushing(server: Lane, stream: Parked, outbox: StreamOutbox) -> PushLane:
     return PushLane(
         server,
         stream,  # type: ignore[arg-type]
@@ -70,7 +70,7 @@ def pushing(server: Lane, stream: Parked, outbox: Outbox) -> PushLane:
 async def ended_early() -> list[str]:
     """Threads that are left of a lane whose leader ends it while frames lie in its socket."""
     client, server = connected()
-    outbox, stream = Outbox(Held(1 << 20), Limits()), Parked()
+    outbox, stream = StreamOutbox(RetainedBuffers(1 << 20), Limits()), Parked()
     before = set(threading.enumerate())
     lane = pushing(server, stream, outbox)
     for block in range(20):
@@ -122,7 +122,7 @@ def test_what_is_no_whole_frame_is_refused_with_a_reason(data: bytes, why: str) 
     async def story() -> Refusal | None:
         client, server = connected(stall_ms=50)
         client._connection.sendall(data)
-        outbox = Outbox(Held(1 << 20), Limits())
+        outbox = StreamOutbox(RetainedBuffers(1 << 20), Limits())
         await pushing(server, Parked(), outbox).serve()
         client.close()
         return outbox.refusal

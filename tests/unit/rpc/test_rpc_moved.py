@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from paramserver.server.catalogue.state import Node
+from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.rpc.groups import Groups
 
-OLD = Node(2, "old:1", b"2" * 16)
+OLD = NodeRecord(2, "old:1", b"2" * 16)
 NEW = replace(OLD, address="new:1")
 
 
@@ -42,5 +42,5 @@ def test_a_node_knows_better_than_a_list_where_it_is() -> None:
 
 def test_a_node_whose_folder_is_not_known_yet_keeps_its_address() -> None:
     """As clients are told of it that connect while a cluster starts for the first time."""
-    starting = Node(3, "three:1", b"")
+    starting = NodeRecord(3, "three:1", b"")
     assert groups().found(starting) == starting

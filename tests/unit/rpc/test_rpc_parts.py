@@ -12,8 +12,8 @@ from paramserver.consensus.core.interface import Configuration
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.lag import WINDOW, LoopLag
 from paramserver.server.rpc.groups import Groups, Hosted
-from paramserver.server.rpc.pull import Wanted, checked
-from paramserver.server.rpc.watch import Board, Leads
+from paramserver.server.rpc.pull import PullRequirement, checked
+from paramserver.server.rpc.watch import LeadershipBoard, LeadershipNotice
 
 LAYOUT = {0: Configuration((1, 2, 3)), 1: Configuration((1, 2, 3)), 4: Configuration((2, 3, 4))}
 ADDRESSES = {node: f"h:{node}" for node in range(1, 5)}
@@ -60,22 +60,22 @@ def test_a_group_that_is_not_hosted_here_is_asked_for_at_its_voters() -> None:
 
 
 def test_a_subscriber_hears_what_is_led_now_and_each_change() -> None:
-    board = Board()
+    board = LeadershipBoard()
     board.leading(1, 2)
     board.leading(3, 2)
     board.deposed(3)
     subscriber = board.subscribe()
-    assert list(subscriber.pending.values()) == [Leads(1, 2)]
+    assert list(subscriber.pending.values()) == [LeadershipNotice(1, 2)]
     board.leading(2, 9)
-    assert list(subscriber.pending.values()) == [Leads(1, 2), Leads(2, 9)]
+    assert list(subscriber.pending.values()) == [LeadershipNotice(1, 2), LeadershipNotice(2, 9)]
 
 
 def test_a_slow_subscriber_holds_one_announcement_a_group() -> None:
-    board = Board()
+    board = LeadershipBoard()
     subscriber = board.subscribe()
     for term in range(100):
         board.leading(1, term)
-    assert list(subscriber.pending.values()) == [Leads(1, 99)]
+    assert list(subscriber.pending.values()) == [LeadershipNotice(1, 99)]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_a_slow_subscriber_holds_one_announcement_a_group() -> None:
 def test_pulls_are_checked_in_form(fields: dict[str, Any], field: str) -> None:
     usual: dict[str, Any] = {"blocks": (), "version": 0, "exact": True}
     with pytest.raises(Refusal) as caught:
-        checked(Wanted(group=1, model=1, generation=1, placement_epoch=1, **{**usual, **fields}))
+        checked(PullRequirement(group=1, model=1, generation=1, placement_epoch=1, **{**usual, **fields}))
     assert caught.value.field == field
 
 

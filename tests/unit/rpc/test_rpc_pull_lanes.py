@@ -14,19 +14,19 @@ from paramserver.net import lanes
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc.lane_threads import LaneThreadPool
 from paramserver.server.rpc.lanes import LaneListener
-from paramserver.server.rpc.pull_lanes import PullLane, PullLanes
+from paramserver.server.rpc.pull_lanes import ServedPullLane, ServedPullLanes
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from tests.unit.rpc.test_rpc_lanes import connected
 
 BLOCK = BlockFrame(block=1, step=1, version=1, status=BlockStatus.VALUE, payload=bytes(1 << 20))
 
 
-async def lane_of(*, stall_ms: int = 0, room: int = 0) -> tuple[lanes.Lane, PullLane, asyncio.Event]:
+async def lane_of(*, stall_ms: int = 0, room: int = 0) -> tuple[lanes.Lane, ServedPullLane, asyncio.Event]:
     """The client's end, the server's, and whether that has ended."""
     client, server = connected(room=room, stall_ms=stall_ms)
     ended = asyncio.Event()
     post = Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post
-    return client, PullLane(server, b"key", LaneThreadPool(), post, lambda _: ended.set()), ended
+    return client, ServedPullLane(server, b"key", LaneThreadPool(), post, lambda _: ended.set()), ended
 
 
 def test_a_client_that_reads_nothing_is_given_up() -> None:
@@ -88,13 +88,13 @@ class Client:
         self.offers.append(offer.key)
 
 
-def run(story: Callable[[PullLanes, Client], Awaitable[None]]) -> None:
+def run(story: Callable[[ServedPullLanes, Client], Awaitable[None]]) -> None:
     async def whole() -> None:
         listener, client = LaneListener(lanes_max=8, stall_ms=60_000, counters=Counters()), Client()
         listener.listen("127.0.0.1:0")
         post = Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post
         try:
-            await story(PullLanes(listener, post), client)
+            await story(ServedPullLanes(listener, post), client)
         finally:
             for opened in client.opened:
                 (await opened).close()
@@ -104,7 +104,7 @@ def run(story: Callable[[PullLanes, Client], Awaitable[None]]) -> None:
 
 
 def test_a_lane_serves_one_pull_after_the_other() -> None:
-    async def story(served: PullLanes, client: Client) -> None:
+    async def story(served: ServedPullLanes, client: Client) -> None:
         lane = await served.take(b"", client)
         assert lane is not None
         assert await served.take(lane.key, client) is not lane, "it is in use"
@@ -116,7 +116,7 @@ def test_a_lane_serves_one_pull_after_the_other() -> None:
 
 
 def test_beyond_the_bound_an_idle_lane_gives_way_and_no_other() -> None:
-    async def story(served: PullLanes, client: Client) -> None:
+    async def story(served: ServedPullLanes, client: Client) -> None:
         first, second = await served.take(b"", client), await served.take(b"", client)
         assert first is not None
         assert second is not None

@@ -19,7 +19,7 @@ from paramserver.consensus.runtime.interface import ReadIndex, Refused
 from paramserver.numerics.codecs import Codec
 from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.groups import Groups, Hosted
-from paramserver.server.rpc.pull import BOUNDED_MS_MAX, Puller, Wanted, checked
+from paramserver.server.rpc.pull import BOUNDED_MS_MAX, PullRequirement, PullService, checked
 from paramserver.server.shard.encodings import EncodedBlock, Encodings
 from paramserver.server.shard.reads import BlockRead, Value
 from paramserver.wire.frames import BlockFrame, BlockStatus, decode_block, encode_block
@@ -106,12 +106,12 @@ class World:
         self.groups.hosted[GROUP] = Hosted(GROUP, REPLICA, handle, None)
         leaders: Any = {GROUP: self.replica}
         self.freshness = Freshness(self.groups)
-        self.puller = Puller(self.groups, leaders, self.freshness)
+        self.puller = PullService(self.groups, leaders, self.freshness)
 
     def pull(
         self, *, blocks: tuple[int, ...] = (0,), version: int = 0, time_left_s: float | None = None, **how: Any
     ) -> AsyncGenerator[BlockFrame, None]:
-        wanted = Wanted(
+        wanted = PullRequirement(
             group=GROUP, model=1, generation=1, placement_epoch=1, blocks=blocks, version=version, exact=False, **how
         )
         return self.puller.frames(checked(wanted), time_left_s)
@@ -397,7 +397,7 @@ def test_blocks_come_in_the_codec_that_was_asked_for() -> None:
 def test_consistency_is_checked_in_form(fields: dict[str, Any], field: str) -> None:
     usual: dict[str, Any] = {"blocks": (), "version": 0, "exact": False}
     with pytest.raises(Refusal) as caught:
-        checked(Wanted(group=1, model=1, generation=1, placement_epoch=1, **{**usual, **fields}))
+        checked(PullRequirement(group=1, model=1, generation=1, placement_epoch=1, **{**usual, **fields}))
     assert (caught.value.reason, caught.value.field) == (Reason.INVALID, field)
 
 

@@ -17,7 +17,7 @@ from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
 from paramserver.server.rpc import calls as calls_module
 from paramserver.server.rpc import data as data_module
-from paramserver.server.rpc.calls import Calls
+from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.data import PULL_BLOCK_BYTES, PULL_REQUEST_BYTES, DataService
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.limits import Limits
@@ -121,7 +121,7 @@ class World:
     def __init__(self, **limits: int) -> None:
         self.leader = Leader()
         self.counters, self.load = Counters(), Load()
-        self.calls = Calls(self.counters)
+        self.calls = MethodHandlers(self.counters)
         groups = Groups(node=1, addresses={1: "a:1"}, layout={})
         leaders: Any = {1: self.leader}
         puller: Any = Puller()

@@ -12,12 +12,12 @@ import pytest
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.calls import Calls
+from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.data import DataService
 from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.outbox import REPLIES_MAX
-from paramserver.server.rpc.pull import Puller
+from paramserver.server.rpc.pull import PullService
 from paramserver.wire.frames import (
     BlockFrame,
     BlockStatus,
@@ -105,9 +105,9 @@ class World:
         groups = Groups(node=1, addresses={1: "a:1", 2: "b:2"}, layout={})
         leaders: Any = {1: self.leader}
         self.service = DataService(
-            leaders=leaders, groups=groups, puller=Puller(groups, leaders, Freshness(groups)), cluster=CLUSTER
+            leaders=leaders, groups=groups, puller=PullService(groups, leaders, Freshness(groups)), cluster=CLUSTER
         )
-        handler = Calls(self.counters).stream(self.service._push_pull)
+        handler = MethodHandlers(self.counters).stream(self.service._push_pull)
         self.task = asyncio.create_task(handler.stream_stream(None, self.call))
 
     def hello(self) -> None:

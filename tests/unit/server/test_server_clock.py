@@ -8,12 +8,12 @@ import hashlib
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.catalogue.state import AccessToken, Role
+from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import Tokens
 
 NOW_S, DAY_S = 1_800_000_000, 86_400
-TOKEN = AccessToken("3f2a9c01", hashlib.sha256(b"secret").digest(), Role.WORKER, ends_s=NOW_S + 3600)
+TOKEN = AccessToken("3f2a9c01", hashlib.sha256(b"secret").digest(), TokenRole.WORKER, ends_s=NOW_S + 3600)
 SHOWN = "Bearer pst_3f2a9c01_secret"
 
 

@@ -15,7 +15,7 @@ from paramserver.consensus.core.interface import Configuration, Home
 from paramserver.consensus.runtime.interface import Refused
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.server.catalogue.bootstrap import layout
-from paramserver.server.catalogue.state import Node, NodeState
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.hosting import Hosting
 from paramserver.server.rpc.groups import Groups
 from paramserver.v1 import paramserver_pb2 as pb
@@ -168,8 +168,8 @@ def test_order_to_a_node_that_starts_comes_later() -> None:
     asyncio.run(scenario())
 
 
-def nodes(*states: tuple[int, NodeState]) -> tuple[Node, ...]:
-    return tuple(Node(node, f"h:{node}", b"u" * 16 if node == 4 else bytes(16), state) for node, state in states)
+def nodes(*states: tuple[int, NodeState]) -> tuple[NodeRecord, ...]:
+    return tuple(NodeRecord(node, f"h:{node}", b"u" * 16 if node == 4 else bytes(16), state) for node, state in states)
 
 
 def test_directory_says_who_is_to_lead_nothing() -> None:
@@ -206,8 +206,8 @@ def test_a_full_disk_does_not_keep_a_node_from_hearing_what_group_0_tells(caplog
     async def scenario() -> None:
         bench = Bench(save=no_space)
         bench.hosting.begin()
-        nodes = tuple(Node(node, f"h:{node}", b"u" * 16) for node in (1, 2, 3))
-        me = Node(4, "h:4", b"u" * 16, NodeState.DRAINING)
+        nodes = tuple(NodeRecord(node, f"h:{node}", b"u" * 16) for node in (1, 2, 3))
+        me = NodeRecord(4, "h:4", b"u" * 16, NodeState.DRAINING)
         await bench.hosting.directory(7, (*nodes, me), {})
         assert bench.groups.directory == 7
         assert bench.runtime.avoided == (4,)

@@ -12,13 +12,13 @@ import pytest
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.server.catalogue.placement.records import Placement
-from paramserver.server.catalogue.state import AccessToken, Role
+from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken, change
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.security import gate, tokens
 from paramserver.v1 import paramserver_pb2 as pb
 
-KNOWN = AccessToken("3f2a9c01", hashlib.sha256(b"secret").digest(), Role.WORKER)
+KNOWN = AccessToken("3f2a9c01", hashlib.sha256(b"secret").digest(), TokenRole.WORKER)
 GOOD = "Bearer pst_3f2a9c01_secret"
 
 
@@ -66,7 +66,7 @@ def test_tokens_hold_for_a_time_without_word_from_group_0() -> None:
 
 
 def test_what_is_counted_is_bounded() -> None:
-    guesses = tokens.Guesses(lambda: 0.0)
+    guesses = tokens.FailedAttempts(lambda: 0.0)
     for number in range(2 * tokens.GUESSERS_MAX):
         guesses.add(str(number), "3f2a9c01")
     assert len(guesses._wrong) <= tokens.GUESSERS_MAX
@@ -89,15 +89,15 @@ def test_a_node_s_certificate_leaves_a_line_where_it_administers(
 def test_an_admin_s_token_is_for_all_models() -> None:
     nothing: Any = None
     service = TokensService(nothing, nothing, secured=True)
-    made = pb.AccessToken(token="3f2a9c01", digest=bytes(32), role=Role.ADMIN, models="run1*")
+    made = pb.AccessToken(token="3f2a9c01", digest=bytes(32), role=TokenRole.ADMIN, models="run1*")
     with pytest.raises(Refusal, match="it can create unlimited tokens"):
         service._made(pb.TokensRequest(create=made), first=False)
-    made.role = Role.WORKER
+    made.role = TokenRole.WORKER
     assert service._made(pb.TokensRequest(create=made), first=False).models == "run1*"
 
 
 def test_tokens_that_have_ended_take_no_room_from_new_ones() -> None:
-    known = {str(at): AccessToken(str(at), bytes(32), Role.READER, ends_s=at) for at in range(TOKENS_MAX)}
+    known = {str(at): AccessToken(str(at), bytes(32), TokenRole.READER, ends_s=at) for at in range(TOKENS_MAX)}
     placement, told = Placement(tokens=known), []
 
     class Leader:
@@ -118,7 +118,7 @@ def test_tokens_that_have_ended_take_no_room_from_new_ones() -> None:
             return placement
 
     service = TokensService(cast(Any, Leader()), cast(Any, Machine()), secured=True)
-    made = pb.AccessToken(token="new", digest=bytes(32), role=Role.WORKER)
+    made = pb.AccessToken(token="new", digest=bytes(32), role=TokenRole.WORKER)
     asyncio.run(service.tokens(pb.TokensRequest(create=made)))
     assert told == [("1", True), ("new", True)], "token 0 does not end"
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from paramserver.serving.predictors import NoPredictor, from_module
-from paramserver.serving.replica import CannotUse, Replicas
+from paramserver.serving.replica import LoadedVersions, PredictorUnavailable
 from tests.unit.serving.test_serving_replicas import service_of, weights
 
 
@@ -26,8 +26,8 @@ def test_a_module_that_is_a_script_is_named(tmp_path: Path, monkeypatch: pytest.
 
 def test_a_version_whose_predictor_ends_the_process_is_left_out() -> None:
     told: list[object] = []
-    Replicas("w", leaves, told.append).take(weights(4))
-    assert isinstance(told[0], CannotUse)
+    LoadedVersions("w", leaves, told.append).take(weights(4))
+    assert isinstance(told[0], PredictorUnavailable)
     assert "version 4 of 'w' cannot be used: SystemExit: 3" in str(told[0])
 
 

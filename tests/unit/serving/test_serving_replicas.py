@@ -14,16 +14,16 @@ import pytest
 
 from paramserver import http
 from paramserver.serving.predictors import Maker, arrays
-from paramserver.serving.replica import Replicas
+from paramserver.serving.replica import LoadedVersions
 from paramserver.serving.service import Service
-from paramserver.worker.publish.contents import Contents
+from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.subscriber import Weights
 
 
 def weights(version: int, name: str = "w", size: int = 2) -> Weights:
     header = json.dumps({name: {"dtype": "F32", "shape": [size], "data_offsets": [0, 4 * size]}}).encode()
     raw = len(header).to_bytes(8, "little") + header + np.full(size, version, np.float32).tobytes()
-    return Weights(Contents(np.frombuffer(raw, np.uint8)), version, 1, str(version), ())
+    return Weights(NamedTensors(np.frombuffer(raw, np.uint8)), version, 1, str(version), ())
 
 
 def product(given: Weights) -> Any:
@@ -31,16 +31,16 @@ def product(given: Weights) -> Any:
     return lambda inputs: held["w"] @ inputs
 
 
-def service_of(make: Maker, first: Weights, **options: Any) -> tuple[Service, Replicas]:
+def service_of(make: Maker, first: Weights, **options: Any) -> tuple[Service, LoadedVersions]:
     service = Service("w", make, "127.0.0.1:0", threads=1, request_bytes_max=1000, **options)
-    service._replicas = replicas = Replicas("w", make, lambda _: None)
+    service._replicas = replicas = LoadedVersions("w", make, lambda _: None)
     replicas.take(first)
     service._there.set()
     return service, replicas
 
 
 @pytest.fixture
-def served() -> Iterator[tuple[Service, Replicas]]:
+def served() -> Iterator[tuple[Service, LoadedVersions]]:
     service, replicas = service_of(product, weights(1), staleness_s_max=60)
     yield service, replicas
     service._server.close()
@@ -54,7 +54,7 @@ def version_for(service: Service, body: bytes) -> int:
 
 @pytest.mark.parametrize("bad", [weights(2, name="_orig_mod.w"), weights(2, size=3)], ids=["name", "shape"])
 def test_a_version_that_fails_does_not_replace_one_that_works(
-    served: tuple[Service, Replicas], bad: Weights, caplog: pytest.LogCaptureFixture
+    served: tuple[Service, LoadedVersions], bad: Weights, caplog: pytest.LogCaptureFixture
 ) -> None:
     service, replicas = served
     replicas.take(bad)
@@ -68,7 +68,7 @@ def test_a_version_that_fails_does_not_replace_one_that_works(
     assert (version_for(service, b"[1, 2]"), replicas.current) == (3, True)
 
 
-def test_a_version_with_other_shapes_takes_over_once_it_answers(served: tuple[Service, Replicas]) -> None:
+def test_a_version_with_other_shapes_takes_over_once_it_answers(served: tuple[Service, LoadedVersions]) -> None:
     service, replicas = served
     replicas.take(weights(2, size=3))
     assert [version_for(service, body) for body in (b"[1, 2]", b"[1, 2, 3]")] == [1, 2]
@@ -86,7 +86,7 @@ def test_a_missing_tensor_is_not_the_fault_of_the_client(caplog: pytest.LogCaptu
     ("staleness_s", "problem", "status"), [(1, "revoked", 200), (30, "revoked", 503), (30, "", 200), (61, "", 503)]
 )
 def test_readiness_fails_when_rejected_or_above_the_limit(
-    served: tuple[Service, Replicas], staleness_s: float, problem: str, status: int
+    served: tuple[Service, LoadedVersions], staleness_s: float, problem: str, status: int
 ) -> None:
     service, _ = served
     service._follower = SimpleNamespace(staleness_s=staleness_s, problem=problem)  # type: ignore[assignment]

@@ -8,12 +8,12 @@ import numpy as np
 
 import paramserver
 from paramserver.model.layout import Layout
-from paramserver.model.plan import Plan, encode_plan
+from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.server.shard import commands as log
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.rank_values import AddGathered, PutState
 from paramserver.wire.frames import PushKind
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 from paramserver.wire.records import Record
 from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
 
@@ -29,7 +29,7 @@ MODEL = {"model": 1, "generation": 1}
 
 def commands() -> list[bytes]:
     """Zeros, then one step: gradients of 1 but none for t1, clipped to a half; the buffer becomes 1."""
-    plan = encode_plan(Plan(SPEC.param_groups, max_grad_norm=500.0))
+    plan = encode_plan(StepPlan(SPEC.param_groups, max_grad_norm=500.0))
     blocks = ((0, 300, 0b10), (1, 2, 0))
     rank = {**MODEL, "rank": 0, "lease_epoch": 1}
     step = {**MODEL, "view": 1, "step": 0, "kind": PushKind.GRADIENT, "contributors": 1, "count": 1}
@@ -37,11 +37,13 @@ def commands() -> list[bytes]:
         log.CreateShard(**MODEL, spec=SPEC, first_block=0, blocks=2, placement_epoch=1),
         *(log.InitialBlock(**MODEL, epoch=1, block=b, elements=n, values=np.zeros(n, "f")) for b, n, _ in blocks),
         log.OpenShard(**MODEL, epoch=1),
-        log.SetView(**MODEL, view=View(1, 0, (1,))),
+        log.SetView(**MODEL, view=RankView(1, 0, (1,))),
         PutState(**rank, step=0, key="tracked", value=b"state"),
         AddGathered(**rank, position=0, key="loss", value=b"value"),
         *(
-            log.UpdateBlock(**step, block=b, elements=n, values=np.ones(n, "f"), grouped=log.Grouped(plan, no, 1000.0))
+            log.UpdateBlock(
+                **step, block=b, elements=n, values=np.ones(n, "f"), grouped=log.GroupedFields(plan, no, 1000.0)
+            )
             for b, n, no in blocks
         ),
     ]

@@ -28,9 +28,9 @@ from paramserver.server.shard.commands import (
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.streams import PushStream
+from paramserver.server.shard.streams import RankStream
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 
 GROUP, MODEL, EPOCH = 1, 7, 3
 CLUSTER = bytes(16)
@@ -60,8 +60,8 @@ def gradient(spec: ModelSpec, *, step: int, rank: int, block: int) -> Flat:
     return random.standard_normal(Layout(spec).block_elements(block), dtype=np.float32)
 
 
-def view_of(spec: ModelSpec, number: int = 1, epochs: tuple[int, ...] | None = None) -> View:
-    return View(number, 0, epochs or (1,) * spec.ranks)
+def view_of(spec: ModelSpec, number: int = 1, epochs: tuple[int, ...] | None = None) -> RankView:
+    return RankView(number, 0, epochs or (1,) * spec.ranks)
 
 
 def opening_commands(spec: ModelSpec, **create: Any) -> list[Command]:
@@ -298,7 +298,7 @@ class Rank:
         self.replies = Replies()
         self.queue: deque[PushFrame] = deque()
         self.waiting = False
-        self.stream: PushStream = node.leader.open_stream(hello(rank, **more), self.replies)
+        self.stream: RankStream = node.leader.open_stream(hello(rank, **more), self.replies)
 
     def push(self, step: int, *blocks: int, **more: Any) -> None:
         for block in blocks:

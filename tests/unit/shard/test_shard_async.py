@@ -19,7 +19,7 @@ from paramserver.server.shard.commands import PinShard, SetView
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.results import Duplicate, RejectReason, Updated
-from paramserver.server.shard.spectator import Spectator
+from paramserver.server.shard.spectator import StepObserver
 from paramserver.server.shard.tables.open_sum import RowSum
 from paramserver.wire.frames import PushFrame
 from paramserver.wire.table_frames import pack
@@ -162,7 +162,7 @@ def test_a_gradient_that_is_not_finite_ends_only_its_own_stream():
 
 
 def test_staleness_counts_the_updates_that_a_push_has_missed():
-    class Recorded(Spectator):
+    class Recorded(StepObserver):
         def applied_late(self, model, rank, staleness):
             seen.append((rank, staleness))
 

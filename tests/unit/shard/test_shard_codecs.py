@@ -18,7 +18,7 @@ from paramserver.numerics.types import Flat
 from paramserver.server.shard import encodings
 from paramserver.server.shard.commands import HEADER_BYTES, InitialBlock, UpdateBlock, decode, encode
 from paramserver.server.shard.encodings import EncodedBlock, Encodings
-from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.reads import BlockRead, Value
 from paramserver.server.shard.results import Rejected, RejectReason, Updated
@@ -148,13 +148,13 @@ def test_initial_values_are_fp32_and_a_length_that_does_not_fit_is_refused() -> 
         encode(InitialBlock(model=1, generation=1, epoch=1, block=0, elements=4, values=np.ones(4, np.float32)))
     )
     initial[3] = Codec.BF16
-    with pytest.raises(CommandError, match="16 bytes"):
+    with pytest.raises(MalformedCommand, match="16 bytes"):
         decode(bytes(initial))
-    with pytest.raises(CommandError, match="FP32 always"):
+    with pytest.raises(MalformedCommand, match="FP32 always"):
         decode(bytes(initial[: HEADER_BYTES + 8]))
     update = bytes(encode(update_command(model_spec(), 0, 0, codec=Codec.FP16)))
     for cut in (update[:-1], update + b"x", update[:HEADER_BYTES]):
-        with pytest.raises(CommandError, match="elements of codec 3"):
+        with pytest.raises(MalformedCommand, match="elements of codec 3"):
             decode(cut)
 
 

@@ -19,9 +19,9 @@ from paramserver.server.shard.commands import (
     encode_update,
     new_buffer,
 )
-from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.errors import MalformedCommand
 from paramserver.wire.frames import PushKind
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 from tests.unit.shard.kit import create_command, model_spec
 
 COMMANDS: list[Command] = [
@@ -39,7 +39,7 @@ COMMANDS: list[Command] = [
     ),
     create_command(model_spec()),
     OpenShard(model=1, generation=2, epoch=3),
-    SetView(model=1, generation=2, view=View(3, 4, (5, 6, 0))),
+    SetView(model=1, generation=2, view=RankView(3, 4, (5, 6, 0))),
 ]
 
 
@@ -115,7 +115,7 @@ def test_header_fields_out_of_range(offset: int, value: int) -> None:
     )
     data = bytearray(encode(command))
     data[offset] = value
-    with pytest.raises(CommandError):
+    with pytest.raises(MalformedCommand):
         decode(bytes(data))
 
 
@@ -123,5 +123,5 @@ def test_header_fields_out_of_range(offset: int, value: int) -> None:
 def test_a_bad_learning_rate(rate: float) -> None:
     data = bytearray(encode(COMMANDS[0]))
     struct.pack_into("<f", data, 64, rate)
-    with pytest.raises(CommandError, match="learning rate"):
+    with pytest.raises(MalformedCommand, match="learning rate"):
         decode(bytes(data))

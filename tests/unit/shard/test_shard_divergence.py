@@ -6,7 +6,7 @@ import pytest
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.optimizers import momentum
-from paramserver.server.shard.digests import Verdict
+from paramserver.server.shard.digests import DigestVerdict
 from tests.unit.shard.kit import MODEL, Rank, Replies, expected_weights, flip, hello, same_bits, update_command
 from tests.unit.shard.replicas import Replicas
 
@@ -239,11 +239,11 @@ def test_a_verdict_that_comes_twice_late_or_from_anybody_else_does_no_harm() -> 
 def test_a_verdict_can_be_anything() -> None:
     replicas = Replicas()
     replicas.step(0)
-    whole = Verdict(MODEL, 1, 1, bytes(16), None).encode()
+    whole = DigestVerdict(MODEL, 1, 1, bytes(16), None).encode()
     for note in (b"V", b"V\x01", whole[:-1], whole + b"x", b"V\x02" + whole[2:]):
         replicas[2].leader.noted(1, note)
     for model, block, version in ((8, 1, 1), (MODEL, 77, 1), (MODEL, 1, 5), (MODEL, 1, 1 << 60)):
-        replicas[2].leader.noted(1, Verdict(model, block, version, bytes(16), 3).encode())
+        replicas[2].leader.noted(1, DigestVerdict(model, block, version, bytes(16), 3).encode())
     assert replicas[2].distrusted == []
     assert replicas[2].leader.counters["notes_malformed"] == 5
     assert replicas[2].leader.counters["verdicts_unfounded"] == 4

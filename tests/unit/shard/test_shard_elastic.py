@@ -6,8 +6,8 @@ import numpy as np
 
 from paramserver.model.spec import Mode
 from paramserver.server.shard.commands import SetView
-from paramserver.server.shard.results import Answer, Rejected, RejectReason, Updated
-from paramserver.wire.protos import View
+from paramserver.server.shard.results import Rejected, RejectReason, StatusResult, Updated
+from paramserver.wire.protos import RankView
 from tests.unit.shard.kit import (
     MODEL,
     Node,
@@ -26,12 +26,12 @@ SPEC = model_spec(ranks=3, blocks=1, mode=Mode.ELASTIC, min_workers=2)
 
 
 def view(number: int, *epochs: int) -> SetView:
-    return SetView(model=MODEL, generation=1, view=View(number, 0, epochs))
+    return SetView(model=MODEL, generation=1, view=RankView(number, 0, epochs))
 
 
 def test_an_update_names_the_ranks_of_the_view_and_is_divided_by_their_number() -> None:
     machine = machine_with(opening_commands(SPEC))
-    assert isinstance(machine.apply(as_entry(view(2, 1, 0, 2))), Answer)
+    assert isinstance(machine.apply(as_entry(view(2, 1, 0, 2))), StatusResult)
     values = gradient(SPEC, step=0, rank=0, block=0)
     all_three = machine.apply(as_entry(update_command(SPEC, 0, 0, view=2, values=values)))
     assert isinstance(all_three, Rejected)

@@ -15,11 +15,11 @@ from paramserver.numerics.optimizers import OptimizerSpec, adam, momentum, sgd
 from paramserver.server.shard import snapshots
 from paramserver.server.shard.commands import (
     HEADER_BYTES,
+    CheckpointOrigin,
     Command,
     CreateShard,
     DeleteShard,
     InitialBlock,
-    Loaded,
     OpenShard,
     SetView,
     decode,
@@ -27,10 +27,10 @@ from paramserver.server.shard.commands import (
 )
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.deleted_models import Deleted
-from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.reads import BlockRead, Waiter
-from paramserver.server.shard.results import Answer, Rejected, RejectReason, Stored
+from paramserver.server.shard.results import Rejected, RejectReason, StatusResult, Stored
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockStatus, PushFrame, PushKind, decode_push, encode_push
 from tests.unit.shard.kit import (
     EPOCH,
@@ -76,7 +76,7 @@ def step_of_all(machine: ShardMachine, step: int) -> None:
 
 
 def load_command(spec: Any, step: int) -> CreateShard:
-    return replace(create_command(spec), loaded=Loaded(step, RATES))
+    return replace(create_command(spec), loaded=CheckpointOrigin(step, RATES))
 
 
 def opening(spec: Any) -> list[Command]:
@@ -228,11 +228,11 @@ def test_commands_are_read_back() -> None:
 def test_numbers_beyond_the_header_are_refused(count: int) -> None:
     raw = bytearray(encode(parts(trained(sgd(0.5)))[0]))
     struct.pack_into("<I", raw, 72, count)
-    with pytest.raises(CommandError):
+    with pytest.raises(MalformedCommand):
         decode(bytes(raw))
     raw[72:76] = struct.pack("<I", 1)
     struct.pack_into("<d", raw, 80, float("nan"))
-    with pytest.raises(CommandError):
+    with pytest.raises(MalformedCommand):
         decode(bytes(raw))
     assert HEADER_BYTES == 128
 
@@ -284,7 +284,7 @@ def test_a_deleted_shard_is_gone_and_does_not_come_back() -> None:
     assert (answer.ok, answer.changed) == (True, True)
     assert not machine.shards
     assert machine.size_bytes() == 0
-    assert applied(machine, delete()) == Answer(model=MODEL, ok=True)
+    assert applied(machine, delete()) == StatusResult(model=MODEL, ok=True)
     late = applied(machine, create_command(spec))
     assert (late.ok, late.reason) == (False, RejectReason.UNKNOWN_MODEL)
     assert applied(machine, update_command(spec, 0, 0)).reason is RejectReason.UNKNOWN_MODEL

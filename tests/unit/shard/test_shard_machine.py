@@ -14,10 +14,18 @@ from paramserver.model.spec import NonFinite
 from paramserver.numerics.optimizers import adam, momentum
 from paramserver.server.shard.commands import CreateShard, OpenShard, SetView
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Answer, Duplicate, Rejected, RejectReason, Stored, Updated, encode_result
+from paramserver.server.shard.results import (
+    Duplicate,
+    Rejected,
+    RejectReason,
+    StatusResult,
+    Stored,
+    Updated,
+    encode_result,
+)
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PushKind
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 from tests.unit.shard.kit import (
     EPOCH,
     GROUP,
@@ -147,13 +155,13 @@ def test_a_view_is_set_once_and_only_forward() -> None:
     machine = opened()
     second = SetView(model=MODEL, generation=1, view=view_of(SPEC, 2, (1, 2)))
     answer = apply(machine, second)
-    assert answer == Answer(model=MODEL, ok=True, changed=True, lowest_version=0, view=2)
+    assert answer == StatusResult(model=MODEL, ok=True, changed=True, lowest_version=0, view=2)
     again = apply(machine, second)
-    assert isinstance(again, Answer)
+    assert isinstance(again, StatusResult)
     assert (again.ok, again.changed) == (True, False)
-    for view in (view_of(SPEC, 1), view_of(SPEC, 2, (9, 9)), View(3, 0, (1, 2, 3))):
+    for view in (view_of(SPEC, 1), view_of(SPEC, 2, (9, 9)), RankView(3, 0, (1, 2, 3))):
         refused = apply(machine, SetView(model=MODEL, generation=1, view=view))
-        assert isinstance(refused, Answer)
+        assert isinstance(refused, StatusResult)
         assert (refused.ok, refused.view) == (False, 2)
 
 
@@ -162,11 +170,11 @@ def test_a_view_answers_with_the_lowest_version() -> None:
     for block in (0, 1):
         apply(machine, update_command(SPEC, block, 0))
     answer = apply(machine, SetView(model=MODEL, generation=1, view=view_of(SPEC, 2)))
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, StatusResult)
     assert answer.lowest_version == 0
     apply(machine, update_command(SPEC, 2, 0, view=2))
     again = apply(machine, SetView(model=MODEL, generation=1, view=view_of(SPEC, 2)))
-    assert isinstance(again, Answer)
+    assert isinstance(again, StatusResult)
     assert again.lowest_version == 1
 
 
@@ -177,10 +185,10 @@ def test_create_is_idempotent_and_another_spec_is_refused() -> None:
     machine = ShardMachine(GROUP)
     assert apply(machine, create_command(SPEC)).changed  # type: ignore[attr-defined]
     again = apply(machine, create_command(SPEC))
-    assert isinstance(again, Answer)
+    assert isinstance(again, StatusResult)
     assert (again.ok, again.changed) == (True, False)
     other = apply(machine, create_command(model_spec(ranks=3)))
-    assert isinstance(other, Answer)
+    assert isinstance(other, StatusResult)
     assert (other.ok, other.reason) == (False, RejectReason.SPEC)
 
 
@@ -188,7 +196,7 @@ def test_create_is_idempotent_and_another_spec_is_refused() -> None:
 def test_a_shard_lies_within_its_model(first: int, blocks: int) -> None:
     command = CreateShard(model=1, generation=1, spec=SPEC, first_block=first, blocks=blocks, placement_epoch=1)
     answer = apply(ShardMachine(GROUP), command)
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, StatusResult)
     assert (answer.ok, answer.reason) == (False, RejectReason.NOT_HERE)
 
 
@@ -222,12 +230,12 @@ def test_open_needs_every_block_of_its_epoch() -> None:
     machine = machine_with([create_command(SPEC), *(initial_command(SPEC, block) for block in (0, 1))])
     opening = OpenShard(model=MODEL, generation=1, epoch=EPOCH)
     missing = apply(machine, opening)
-    assert isinstance(missing, Answer)
+    assert isinstance(missing, StatusResult)
     assert missing.reason is RejectReason.NOT_COMPLETE
     assert "block 2" in missing.message
     apply(machine, initial_command(SPEC, 2, epoch=EPOCH + 1))
     other = apply(machine, opening)
-    assert isinstance(other, Answer)
+    assert isinstance(other, StatusResult)
     assert other.reason is RejectReason.NOT_COMPLETE
     apply(machine, update_command(SPEC, 0, 0))
     for block in range(3):
@@ -235,17 +243,17 @@ def test_open_needs_every_block_of_its_epoch() -> None:
     final = OpenShard(model=MODEL, generation=1, epoch=EPOCH + 1)
     for changed in (True, False):
         answer = apply(machine, final)
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, StatusResult)
         assert (answer.ok, answer.changed) == (True, changed)
     late = apply(machine, opening)
-    assert isinstance(late, Answer)
+    assert isinstance(late, StatusResult)
     assert (late.ok, late.reason) == (False, RejectReason.EPOCH)
 
 
 def test_a_check_opens_nothing() -> None:
     machine = machine_with([create_command(SPEC), *(initial_command(SPEC, block) for block in range(3))])
     answer = apply(machine, OpenShard(model=MODEL, generation=1, epoch=EPOCH, check_only=True))
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, StatusResult)
     assert (answer.ok, answer.changed) == (True, False)
     assert not machine.shards[MODEL].info.is_open
 

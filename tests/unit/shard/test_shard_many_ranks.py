@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.model.plan import Plan, encode_plan
+from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import sgd
 from paramserver.server.known_answers import MANY_RANKS, needed
@@ -159,7 +159,7 @@ def test_a_release_survives_a_new_view_only_if_its_rank_and_norm_do():
 
 def test_the_plan_of_a_worker_that_has_died_unnoticed_rejects_no_new_worker():
     node, spec = started(ranks=2, blocks=1, param_groups=(sgd(0.5),))
-    old, new = (encode_plan(Plan(groups=(sgd(rate),))) for rate in (0.1, 0.2))
+    old, new = (encode_plan(StepPlan(groups=(sgd(rate),))) for rate in (0.1, 0.2))
     dead = Rank(node, spec, 0, resends=True)
     dead.push(0, 0, plan=old)
     set_view(node, spec, 2, (1, 2))

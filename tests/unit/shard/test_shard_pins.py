@@ -12,8 +12,8 @@ from paramserver.server.shard.commands import PinShard, UnpinShard, decode, enco
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.reads import BlockRead, Value
-from paramserver.server.shard.results import Answer, RejectReason
-from paramserver.server.shard.state import Kept
+from paramserver.server.shard.results import RejectReason, StatusResult
+from paramserver.server.shard.state import PinnedBlock
 from paramserver.wire.frames import PushKind
 from tests.unit.shard.kit import (
     ELEMENTS,
@@ -38,9 +38,9 @@ def unpin(number: int = 1) -> UnpinShard:
     return UnpinShard(model=MODEL, generation=1, number=number)
 
 
-def answered(machine: ShardMachine, command: object) -> Answer:
+def answered(machine: ShardMachine, command: object) -> StatusResult:
     answer = machine.apply(as_entry(command))  # type: ignore[arg-type]
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, StatusResult)
     return answer
 
 
@@ -65,7 +65,7 @@ def state(machine: ShardMachine, block: int) -> tuple[object, ...]:
 
 def kept_state(machine: ShardMachine, block: int) -> tuple[object, ...]:
     kept = machine.shards[MODEL].kept[block]
-    assert isinstance(kept, Kept)
+    assert isinstance(kept, PinnedBlock)
     return (kept.version, kept.weights.tobytes(), *(slot.tobytes() for slot in kept.slots), kept.scalars)
 
 

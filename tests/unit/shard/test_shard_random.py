@@ -21,7 +21,7 @@ from paramserver.numerics.types import Flat
 from paramserver.server.shard.commands import SetView
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 from tests.unit.shard.kit import (
     MODEL,
     Log,
@@ -45,7 +45,7 @@ class Group:
         self.rng, self.spec, self.term = rng, spec, 0
         self.log = Log()
         self.log.add(*opening_commands(spec))
-        self.view = View(1, 0, (1,) * spec.ranks)
+        self.view = RankView(1, 0, (1,) * spec.ranks)
         self.pending: list[tuple[Any, int, Callable[[Outcome], None]]] = []
         self.unheard: dict[int, list[Applied]] = {}
         self.nodes = [Node(self.log, number, options=LeaderOptions(window_blocks=2)) for number in range(1, NODES + 1)]
@@ -70,7 +70,7 @@ class Group:
             self.log.committed.append(Entry(1, len(self.log.committed) + 1, EntryKind.NORMAL, payload, crc))
         del self.pending[:count]
 
-    def set_view(self, view: View) -> None:
+    def set_view(self, view: RankView) -> None:
         """Goes through the leader's log like any command: behind what is appended already."""
         entry = as_entry(SetView(model=MODEL, generation=1, view=view))
         self.pending.append((entry.payload, entry.crc, lambda outcome: None))
@@ -175,7 +175,7 @@ class Worker:
         group = self.group
         self.epoch += 1
         epochs = tuple(self.epoch if rank == self.rank else old for rank, old in enumerate(group.view.lease_epochs))
-        group.set_view(View(group.view.number + 1, 0, epochs))
+        group.set_view(RankView(group.view.number + 1, 0, epochs))
         group.commit(len(group.pending))
         reader = group.nodes[0]
         group.apply(reader, len(group.log.committed))

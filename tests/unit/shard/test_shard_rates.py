@@ -13,10 +13,10 @@ from paramserver.numerics.types import float32
 from paramserver.server.shard import snapshots
 from paramserver.server.shard.commands import HoldShard, SetRate, decode, encode
 from paramserver.server.shard.copy_on_write import CopyOnWriteCost
-from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Answer, Rejected, RejectReason, Updated
-from paramserver.server.shard.step_state import NO_STEPS, RATE_CHANGES_MAX, Hold, RateFrom, Steps
+from paramserver.server.shard.results import Rejected, RejectReason, StatusResult, Updated
+from paramserver.server.shard.step_state import NO_STEPS, RATE_CHANGES_MAX, RateFrom, StepBarrier, StepState
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.unit.shard.kit import (
     MODEL,
@@ -45,9 +45,9 @@ def apply(machine: ShardMachine, command: object) -> object:
     return machine.apply(as_entry(command))  # type: ignore[arg-type]
 
 
-def answered(machine: ShardMachine, command: object) -> Answer:
+def answered(machine: ShardMachine, command: object) -> StatusResult:
     answer = apply(machine, command)
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, StatusResult)
     return answer
 
 
@@ -66,7 +66,7 @@ def test_commands_come_back_as_they_were(command: HoldShard | SetRate) -> None:
 @pytest.mark.parametrize("value", [math.nan, math.inf, -1.0])
 def test_a_rate_that_is_none_is_no_command(value: float) -> None:
     command = SetRate(model=MODEL, generation=1, number=1, step=0, learning_rate=value)
-    with pytest.raises(CommandError, match="learning rate"):
+    with pytest.raises(MalformedCommand, match="learning rate"):
         decode(encode(command))
 
 
@@ -118,7 +118,7 @@ def test_a_hold_is_raised_and_never_lowered() -> None:
     assert answered(machine, hold(5)).changed
     lower = answered(machine, hold(3))
     assert (lower.ok, lower.reason, lower.highest_version) == (False, RejectReason.PASSED, 5)
-    assert machine.shards[MODEL].info.steps.hold == Hold(1, 5)
+    assert machine.shards[MODEL].info.steps.hold == StepBarrier(1, 5)
     repeated = answered(machine, hold(5))
     assert (repeated.ok, repeated.changed) == (True, False)
 
@@ -167,7 +167,7 @@ def test_rates_are_remembered_as_long_as_a_step_can_need_them() -> None:
 def test_changes_that_lie_ahead_are_bounded() -> None:
     machine = machine_with(opening_commands(SPEC))
     many = tuple(RateFrom(step, 0.5) for step in range(1, RATE_CHANGES_MAX + 2))
-    machine.shards[MODEL].set_steps(Steps(None, 1, many))
+    machine.shards[MODEL].set_steps(StepState(None, 1, many))
     assert answered(machine, hold(0, 0, check_only=True)).reason is RejectReason.TOO_MANY
 
 
@@ -179,7 +179,7 @@ def test_a_snapshot_holds_the_hold_and_the_rates() -> None:
     chunks = [memoryview(bytes(chunk)) for chunk in snapshots.dump(tuple(machine.shards.values()), CopyOnWriteCost())]
     restored = ShardMachine(1)
     restored.restore(iter(chunks))
-    expected = Steps(Hold(2, 9), 1, (RateFrom(7, float32(0.1)),))
+    expected = StepState(StepBarrier(2, 9), 1, (RateFrom(7, float32(0.1)),))
     assert restored.shards[MODEL].info.steps == machine.shards[MODEL].info.steps == expected
 
 

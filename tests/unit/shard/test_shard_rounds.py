@@ -8,7 +8,7 @@ import numpy as np
 from paramserver.model.spec import Mode
 from paramserver.server.shard.commands import SetView
 from paramserver.server.shard.results import Rejected, RejectReason, Updated
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 from tests.unit.shard.kit import (
     MODEL,
     Rank,
@@ -27,7 +27,7 @@ SPEC = model_spec(ranks=3, blocks=1, mode=Mode.ROUNDS, grace_ms=100)
 
 def roster(number: int, round_: int, *weights: int) -> SetView:
     epochs = tuple(1 if weight else 0 for weight in weights)
-    return SetView(model=MODEL, generation=1, view=View(number, round_, epochs, weights))
+    return SetView(model=MODEL, generation=1, view=RankView(number, round_, epochs, weights))
 
 
 def test_a_round_is_the_mean_by_weight() -> None:

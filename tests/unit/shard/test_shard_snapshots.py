@@ -14,7 +14,7 @@ from paramserver.consensus.runtime.machine import MachineHost
 from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.numerics.optimizers import OptimizerSpec, adam, momentum, sgd
-from paramserver.server.shard.errors import SnapshotDamaged
+from paramserver.server.shard.errors import ShardSnapshotCorrupt
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.wire.frames import PushKind
 from tests.unit.shard.kit import (
@@ -129,7 +129,7 @@ def test_damage_is_noticed_and_the_old_state_stays() -> None:
     bad += [random.bytes(500) for _ in range(20)]
     bad += [data[:60] + random.bytes(300) for _ in range(20)]
     for wrong in bad:
-        with pytest.raises(SnapshotDamaged):
+        with pytest.raises(ShardSnapshotCorrupt):
             keeper.restore(cut(wrong, 777))
     assert stream(keeper) == before
 

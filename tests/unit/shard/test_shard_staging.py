@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from paramserver.model.layout import Layout
-from paramserver.model.plan import Plan, encode_plan
+from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.numerics.norms import SKIPPED
 from paramserver.numerics.optimizers import adamw
 from paramserver.server.shard import commands
@@ -21,7 +21,7 @@ from tests.unit.shard.kit import MODEL, Log, Node, Rank
 
 COMPAT = Path(__file__).resolve().parents[2] / "compat"
 SPEC = kit.model_spec(blocks=4, optimizer=adamw(0.1), param_groups=(adamw(0.1),))
-PLAN = encode_plan(Plan(SPEC.param_groups, max_grad_norm=1.0))
+PLAN = encode_plan(StepPlan(SPEC.param_groups, max_grad_norm=1.0))
 BLOCKS = (1, 3)
 NORM = 8.0
 

@@ -19,9 +19,9 @@ from paramserver.consensus.transport.grpc.introduction import PROTOCOL, Introduc
 from paramserver.consensus.transport.grpc.service import SERVICE
 from paramserver.consensus.transport.interface import Channel, Envelope
 from paramserver.consensus.transport.sockets import link
-from paramserver.consensus.transport.sockets.listener import Connection, FrameListener
+from paramserver.consensus.transport.sockets.listener import FrameListener, InboundConnection
 from paramserver.consensus.transport.sockets.threads import FrameReader
-from paramserver.consensus.transport.sockets.wire import Hello
+from paramserver.consensus.transport.sockets.wire import PeerHello
 from paramserver.consensus.v1 import consensus_pb2 as pb
 from paramserver.net.channels import open_async_channel
 from tests.unit.transport.network import CLUSTER, End, Folder, addresses, ends, until
@@ -189,7 +189,7 @@ def test_a_broken_bulk_connection_comes_back_without_a_hint(monkeypatch: pytest.
     real = FrameListener.identified
     broken: list[int] = []
 
-    def once(self: FrameListener, hello: Hello, connection: Connection) -> None:
+    def once(self: FrameListener, hello: PeerHello, connection: InboundConnection) -> None:
         real(self, hello, connection)
         if hello.channel is Channel.BULK and not broken:
             broken.append(1)

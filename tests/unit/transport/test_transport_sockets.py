@@ -21,9 +21,9 @@ from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.interface import Channel, Envelope
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.sockets import wire
-from paramserver.consensus.transport.sockets.listener import UNKNOWN_MAX, Connection
+from paramserver.consensus.transport.sockets.listener import UNKNOWN_MAX, InboundConnection
 from paramserver.consensus.transport.sockets.threads import ALIGNMENT, FrameReader, FrameSender
-from paramserver.consensus.transport.sockets.wire import Hello, Origin
+from paramserver.consensus.transport.sockets.wire import Origin, PeerHello
 from tests.unit.seeded import SEEDED
 from tests.unit.transport.network import CLUSTER, FAST, End, Folder, addresses, ends, until
 
@@ -37,7 +37,7 @@ def uuid(node: int) -> bytes:
     return bytes([node]) * 16
 
 
-GOOD = Hello(Channel.BULK, Origin(CLUSTER, 2, uuid(2), 1), 1, uuid(1))
+GOOD = PeerHello(Channel.BULK, Origin(CLUSTER, 2, uuid(2), 1), 1, uuid(1))
 
 
 def beat(round_: int, to: int = 1) -> Envelope:
@@ -94,7 +94,7 @@ class Raw:
         except ConnectionResetError:
             pass
 
-    async def accepted(self, hello: Hello = GOOD) -> "Raw":
+    async def accepted(self, hello: PeerHello = GOOD) -> "Raw":
         await self.say(wire.encode_hello(hello))
         assert await self.verdict() == ""
         return self
@@ -355,13 +355,13 @@ def test_payload_lies_where_numbers_are_read_fastest() -> None:
 def test_small_frames_that_wait_are_read_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A heartbeat waited twice for a busy loop: its beginning was read in one turn and its rest in the next."""
     turns: list[bool] = []
-    receive = Connection._receive
+    receive = InboundConnection._receive
 
-    def counted(self: Connection) -> None:
+    def counted(self: InboundConnection) -> None:
         turns.append(self._hello is not None)
         receive(self)
 
-    monkeypatch.setattr(Connection, "_receive", counted)
+    monkeypatch.setattr(InboundConnection, "_receive", counted)
 
     async def main() -> None:
         async with alone() as one, by_hand(one) as peer:
@@ -541,17 +541,17 @@ def test_a_slow_link_is_not_taken_for_a_silent_one() -> None:
     asyncio.run(main())
 
 
-def silenced(monkeypatch: pytest.MonkeyPatch, is_silent: Callable[[Connection], bool]) -> None:
+def silenced(monkeypatch: pytest.MonkeyPatch, is_silent: Callable[[InboundConnection], bool]) -> None:
     """Those ends neither read nor say anything more: a black hole in the middle of a connection."""
-    real = Connection._watch
+    real = InboundConnection._watch
 
-    def watch(self: Connection) -> None:
+    def watch(self: InboundConnection) -> None:
         if self._hello is None or not is_silent(self):
             real(self)
         else:
             self._read(False)
 
-    monkeypatch.setattr(Connection, "_watch", watch)
+    monkeypatch.setattr(InboundConnection, "_watch", watch)
 
 
 def test_who_sends_notices_the_silence_of_who_receives(monkeypatch: pytest.MonkeyPatch) -> None:

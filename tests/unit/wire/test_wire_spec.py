@@ -19,7 +19,7 @@ from paramserver.model.spec import (
 from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec, adam, momentum, sgd
 from paramserver.numerics.types import BLOCK_BYTES_MAX, Codec
 from paramserver.wire.protos import (
-    View,
+    RankView,
     spec_from_proto,
     spec_to_proto,
     valid_spec_from_proto,
@@ -96,7 +96,7 @@ def test_all_problems_are_reported_at_once() -> None:
 
 
 def test_views_round_trip() -> None:
-    view = View(3, 9, (1, 0, 7))
+    view = RankView(3, 9, (1, 0, 7))
     assert view_from_proto(view_to_proto(view)) == view
 
 

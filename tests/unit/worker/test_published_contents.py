@@ -13,12 +13,12 @@ import pytest
 from paramserver.errors import InvalidArgument, NonFinite, ProtocolError
 from paramserver.model.spec import NonFinite as Policy
 from paramserver.worker.publish import contents
-from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.contents import NamedTensors, packed
 from paramserver.worker.publish.deltas import Delta, delta_of
 
 
-def unpacked(tensors: dict[str, Any], dtype: str | None = None, policy: Policy = Policy.REJECT) -> Contents:
-    return Contents(packed(tensors, dtype, policy).raw)
+def unpacked(tensors: dict[str, Any], dtype: str | None = None, policy: Policy = Policy.REJECT) -> NamedTensors:
+    return NamedTensors(packed(tensors, dtype, policy).raw)
 
 
 def test_any_shape_and_type_comes_back_with_its_bits() -> None:
@@ -167,9 +167,9 @@ def test_a_description_that_does_not_fit_is_refused(description: Any) -> None:
     text = json.dumps(description).encode()
     raw = struct.pack("<Q", len(text)) + text + bytes(8)
     with pytest.raises(ProtocolError, match="invalid safetensors data"):
-        Contents(np.frombuffer(raw, np.uint8))
+        NamedTensors(np.frombuffer(raw, np.uint8))
     with pytest.raises(ProtocolError):
-        Contents(np.frombuffer(raw[:9], np.uint8))
+        NamedTensors(np.frombuffer(raw[:9], np.uint8))
 
 
 def test_versions_compared_on_two_threads_give_the_same_delta(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,15 +14,15 @@ from paramserver.errors import InvalidArgument
 from paramserver.model.spec import NonFinite
 from paramserver.worker.publish import files
 from paramserver.worker.publish.checkpoints import read
-from paramserver.worker.publish.contents import Contents, packed
-from paramserver.worker.publish.files import Mirror
+from paramserver.worker.publish.contents import NamedTensors, packed
+from paramserver.worker.publish.files import ExportDirectory
 from paramserver.worker.publish.names import unwrapped
 from paramserver.worker.publish.subscriber import Weights
 
 
 def weights(version: int, value: float) -> Weights:
     made = packed({"w": np.full(3, value)}, None, NonFinite.REJECT)
-    return Weights(Contents(made.raw), version, 1, made.named.hex(), ())
+    return Weights(NamedTensors(made.raw), version, 1, made.named.hex(), ())
 
 
 def latest(folder: Path) -> float:
@@ -33,7 +33,7 @@ def test_other_weights_under_the_same_number_never_take_a_folder_from_its_reader
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a cluster was made anew."""
-    Mirror(tmp_path).put(weights(0, 1))
+    ExportDirectory(tmp_path).put(weights(0, 1))
     write, seen = files._write_durably, []
 
     def writing(path: Path, *pieces: bytes | memoryview) -> None:
@@ -42,7 +42,7 @@ def test_other_weights_under_the_same_number_never_take_a_folder_from_its_reader
 
     monkeypatch.setattr(files, "_write_durably", writing)
     for value in (2, 3):
-        Mirror(tmp_path).put(weights(0, value))
+        ExportDirectory(tmp_path).put(weights(0, value))
         assert latest(tmp_path) == value
     assert seen == [1, 1, 2, 2]
 
@@ -51,7 +51,7 @@ def test_the_last_versions_are_kept_and_nothing_that_was_left_unfinished(tmp_pat
     (tmp_path / "mine").mkdir()
     for second, version in enumerate((120, 121, 0, 1)):
         (tmp_path / ".unfinished.1-7").mkdir(exist_ok=True)
-        place = Mirror(tmp_path).put(weights(version, version))
+        place = ExportDirectory(tmp_path).put(weights(version, version))
         os.utime(place / "version.json", (second, second))
     assert sorted(one.name for one in tmp_path.iterdir()) == ["1-0", "1-1", "latest", "mine"]
 
@@ -65,7 +65,7 @@ def test_folders_of_others_stay_although_they_are_named_like_versions(tmp_path: 
         if about is not None:
             (folder / "version.json").write_text(about)
     for version in range(3):
-        Mirror(tmp_path, keep=1).put(weights(version, version))
+        ExportDirectory(tmp_path, keep=1).put(weights(version, version))
     assert sorted(tmp_path.iterdir()) == sorted([*theirs, tmp_path / "1-2", tmp_path / "latest"])
     assert all((folder / "notes").read_text() == "mine" for folder in theirs)
 
@@ -74,7 +74,7 @@ def test_a_link_called_latest_that_no_mirror_made_stays(tmp_path: Path) -> None:
     (tmp_path / "2024-11").mkdir()
     (tmp_path / "latest").symlink_to("2024-11")
     with pytest.raises(InvalidArgument, match="exists and is not from a mirror"):
-        Mirror(tmp_path)
+        ExportDirectory(tmp_path)
 
 
 def mirrored(folder: Path, tensors: dict[str, np.ndarray], config: object, dtype: str | None = None) -> Path:
@@ -82,7 +82,9 @@ def mirrored(folder: Path, tensors: dict[str, np.ndarray], config: object, dtype
     (folder / "files").mkdir(exist_ok=True)
     if config is not None:
         (folder / "files/config.json").write_text(json.dumps(config))
-    return Mirror(folder / "mirror", beside=folder / "files").put(Weights(Contents(made.raw), 1, 1, made.named.hex()))
+    return ExportDirectory(folder / "mirror", beside=folder / "files").put(
+        Weights(NamedTensors(made.raw), 1, 1, made.named.hex())
+    )
 
 
 def test_the_mirror_has_the_format_and_the_type_that_transformers_needs(tmp_path: Path) -> None:

@@ -7,9 +7,9 @@ import pytest
 
 from paramserver.errors import ProtocolError
 from paramserver.model.spec import NonFinite
-from paramserver.worker.publish.contents import Contents, Packed, packed
+from paramserver.worker.publish.contents import NamedTensors, Packed, packed
 from paramserver.worker.publish.deltas import Delta
-from paramserver.worker.publish.held import Held
+from paramserver.worker.publish.held import VersionCache
 
 
 class Versions:
@@ -26,15 +26,15 @@ class Versions:
         return None if delta is None else Delta(delta[0].view(np.uint8)[: delta[1]]), made
 
 
-def held_first() -> tuple[Versions, Held, Contents]:
-    versions, held = Versions(), Held()
+def held_first() -> tuple[Versions, VersionCache, NamedTensors]:
+    versions, held = Versions(), VersionCache()
     _, first = versions.next(1)
     held.whole(first.flat.copy(), first.size, first.named)
     contents = held.taken(first.size)
     return versions, held, contents
 
 
-def lead(versions: Versions, held: Held, at: int) -> Contents:
+def lead(versions: Versions, held: VersionCache, at: int) -> NamedTensors:
     delta, made = versions.next(at)
     assert delta is not None
     assert held.lead_on([delta], made.size, made.named)

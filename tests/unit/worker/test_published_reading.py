@@ -19,10 +19,10 @@ from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.errors import DeadlineExceeded, NotFound, ProtocolError, Unavailable
 from paramserver.worker.publish import subscriber
-from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.contents import NamedTensors, packed
 from paramserver.worker.publish.deltas import delta_of
 from paramserver.worker.publish.staging import weights_spec
-from paramserver.worker.publish.subscriber import Following, Subscriber, Weights
+from paramserver.worker.publish.subscriber import Subscriber, VersionReader, Weights
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
 VERSIONS = {version: packed({"w": np.full(9, version)}, None, NonFinite.REJECT) for version in (1, 2)}
@@ -88,7 +88,7 @@ def client() -> Iterator[Any]:
 
 def test_two_pulls_at_a_time_get_a_version_each(connection: Any) -> None:
     async def both() -> list[Weights | None]:
-        reader = Following(connection, "w")
+        reader = VersionReader(connection, "w")
         return await asyncio.gather(*(reader.pull(version, 0, subscriber.NOTHING) for version in VERSIONS))
 
     for version, weights in zip(VERSIONS, asyncio.run(both()), strict=True):
@@ -137,15 +137,15 @@ def test_a_version_whose_parts_could_not_be_read_is_not_taken_for_read(
     found = VERSIONS[2]
 
     async def exactly(*_: object) -> Weights:
-        return Weights(Contents(found.raw), 3, 1, found.named.hex(), ())
+        return Weights(NamedTensors(found.raw), 3, 1, found.named.hex(), ())
 
     async def broken(*_: object) -> Weights:
         raise Unavailable("a part")
 
-    monkeypatch.setattr(Following, "exactly", broken)
+    monkeypatch.setattr(VersionReader, "exactly", broken)
     with pytest.raises(Unavailable):
         reader.pull()
-    monkeypatch.setattr(Following, "exactly", exactly)
+    monkeypatch.setattr(VersionReader, "exactly", exactly)
     assert next(reader.follow(timeout=10)).version == 3
 
 
@@ -185,7 +185,7 @@ def test_who_waits_for_a_name_looks_for_it_less_and_less(connection: Any, monkey
 
     monkeypatch.setattr(connection.catalogue, "published", published)
     monkeypatch.setattr(asyncio, "sleep", sleeping)
-    weights = asyncio.run(Following(connection, "w").pull(None, 0, subscriber.NOTHING))
+    weights = asyncio.run(VersionReader(connection, "w").pull(None, 0, subscriber.NOTHING))
     assert weights is not None
     assert slept[0] == subscriber.LOOK_S
     assert sum(slept[:20]) > 15

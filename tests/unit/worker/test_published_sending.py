@@ -18,7 +18,7 @@ from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.publish.contents import Packed, packed
 from paramserver.worker.publish.parts import PartPublishing, listing
 from paramserver.worker.publish.publisher import Publisher
-from paramserver.worker.publish.publishing import Keep, Published, Publishing
+from paramserver.worker.publish.publishing import Published, Publishing, Retention
 from paramserver.worker.transport.refusals import LeaseGone
 
 
@@ -67,7 +67,7 @@ class Sending(Publishing):
         self.kept: tuple[PublishedVersion, ...] = ()
         catalogue = SimpleNamespace(describe_again=self._describe)
         to: Any = SimpleNamespace(aside=aside, catalogue=catalogue)
-        super().__init__(to, "w", Keep())
+        super().__init__(to, "w", Retention())
         self._lease, self._model = lease, None  # type: ignore[assignment]
         self.sent: list[tuple[int, int, int]] = []
         self.ended = ended
@@ -159,7 +159,7 @@ def test_who_cannot_publish_the_whole_lets_go_of_its_part() -> None:
                 raise errors.RankTaken("it is published by another client")
 
         to: Any = SimpleNamespace()
-        parts = PartPublishing(to, "w", Keep(), 0, 2)
+        parts = PartPublishing(to, "w", Retention(), 0, 2)
         parts._own, parts._whole = Own(), Whole()  # type: ignore[assignment]
         with pytest.raises(errors.RankTaken):
             await parts.open()

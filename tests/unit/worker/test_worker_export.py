@@ -12,7 +12,7 @@ import paramserver
 from paramserver.errors import CheckpointError, InvalidArgument, NonFinite
 from paramserver.worker.publish import checkpoints
 from paramserver.worker.publish.compression import Compression
-from paramserver.worker.publish.contents import Contents, packed
+from paramserver.worker.publish.contents import NamedTensors, packed
 from paramserver.worker.publish.export import check_target, export
 
 FIXTURE = Path(__file__).parents[2] / "compat" / "export-1.safetensors"
@@ -29,7 +29,7 @@ def path(tmp_path):
 
 
 def exported(arrays, path, *how):
-    weights = paramserver.Weights(Contents(packed(arrays, None, paramserver.NonFinite.ALLOW).raw), 12, 3, "")
+    weights = paramserver.Weights(NamedTensors(packed(arrays, None, paramserver.NonFinite.ALLOW).raw), 12, 3, "")
     return {one.name: one for one in export(weights, path, Compression(*how))}
 
 

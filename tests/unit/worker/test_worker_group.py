@@ -9,7 +9,7 @@ from paramserver.worker import errors
 from paramserver.worker.api import group
 
 
-class Threads(group.Group):
+class Threads(group.WorkerGroup):
     size = 3
 
     def __init__(self, index, slots, barrier):

@@ -47,7 +47,7 @@ def test_a_reply_that_stops_half_way_breaks_the_lane(monkeypatch: pytest.MonkeyP
             monkeypatch.setattr(socket, "create_connection", lambda *_: near)
             monkeypatch.setattr(lanes, "REPLY_STALL_MS", 50)
             with pytest.raises(lanes.LaneBroken, match="nothing more comes"):
-                lanes.connect("127.0.0.1", lanes.Offer(2, KEY), timeout_s=1).receive()
+                lanes.connect("127.0.0.1", lanes.LaneOffer(2, KEY), timeout_s=1).receive()
 
 
 def test_that_a_server_offers_no_lane_is_said_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -11,11 +11,11 @@ from paramserver.worker.bundled.data.batches import Batches
 from paramserver.worker.bundled.training.cnn import Cnn
 from paramserver.worker.bundled.training.mixed import SCALES, Mixed
 from paramserver.worker.bundled.training.mlp import Mlp
-from paramserver.worker.bundled.training.network import Network
+from paramserver.worker.bundled.training.network import NeuralNetwork
 
 
 @pytest.mark.parametrize("network", [Cnn((8, 8), 10), Mlp((64, 32, 10))], ids=["cnn", "mlp"])
-def test_its_gradient_is_near_that_of_float32_and_the_same_each_time(network: Network) -> None:
+def test_its_gradient_is_near_that_of_float32_and_the_same_each_time(network: NeuralNetwork) -> None:
     weights = network.initial(1)
     batch = Batches(digits.load(), seed=1, rank=0, ranks=1, size=32, augmentation=USUAL).make(0)
     loss, gradient = network.loss_and_gradient(weights, batch.images, batch.labels)

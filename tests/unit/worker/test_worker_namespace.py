@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.worker.bundled.training.evaluate import evaluate
 from paramserver.worker.bundled.training.mixed import Mixed
-from paramserver.worker.bundled.training.network import NETWORKS, Network, build
+from paramserver.worker.bundled.training.network import NETWORKS, NeuralNetwork, build
 
 BOTH = ("arange", "asarray", "ascontiguousarray", "exp", "isfinite", "log", "maximum", "ones", "zeros")
 """In both, with the same meaning (docs.cupy.dev, comparison table)."""
@@ -29,7 +29,7 @@ def test_a_network_needs_no_more_than_both_libraries_have(name: str, precision: 
     labels = np.arange(5)
     found = []
     for xp in (np, namespace()):
-        network: Network = build(name, (8, 8), 10, (16,), xp)
+        network: NeuralNetwork = build(name, (8, 8), 10, (16,), xp)
         if precision == "mixed":
             network = Mixed(network, xp)
         weights = network.initial(1)

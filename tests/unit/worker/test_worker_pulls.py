@@ -424,7 +424,7 @@ def test_a_replica_that_has_not_heard_of_the_pin_is_asked_again() -> None:
     with client_of(cluster, {node: partial(pinned, node) for node in (1, 2, 3)}) as client:
         engine = large(client)._engine
         target = np.zeros(ELEMENTS, np.float32)
-        want = puller.Want(version=0, pinned=True, numbers=2)
+        want = puller.PullTarget(version=0, pinned=True, numbers=2)
         got = client._calls.result(client._calls.start(engine._puller.pull(want, target), 20, "pull"))
         assert {one.scalars for one in got.values()} == {(0.9, 0.999)}
         assert np.array_equal(target, np.arange(ELEMENTS, dtype=np.float32))

@@ -13,7 +13,7 @@ from paramserver.worker.pull.replicas import (
     SILENCE_FIRST_S,
     SILENCE_MOST_S,
     PullPolicy,
-    Replicas,
+    ReplicaChooser,
     checked_policy,
 )
 
@@ -28,9 +28,9 @@ class Now:
         return self.s
 
 
-def of(policy: PullPolicy, **options: Any) -> tuple[Replicas, Now]:
+def of(policy: PullPolicy, **options: Any) -> tuple[ReplicaChooser, Now]:
     now = Now()
-    return Replicas(policy, now_s=now, **options), now
+    return ReplicaChooser(policy, now_s=now, **options), now
 
 
 def test_least_outstanding_asks_who_has_least_to_send() -> None:

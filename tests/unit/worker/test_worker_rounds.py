@@ -13,34 +13,34 @@ import pytest
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import PushKind
-from paramserver.wire.protos import View
+from paramserver.wire.protos import RankView
 from paramserver.worker.cluster.catalogue import (
     Description,
     RankGrant,
     RankHolder,
-    Round,
     RoundMember,
-    Shard,
-    Standing,
+    RoundRoster,
+    RoundStatus,
+    ShardLocation,
 )
 from paramserver.worker.push import rounds
-from paramserver.worker.push.rounds import Finished, MemberEngine
+from paramserver.worker.push.rounds import MemberEngine, RoundOutcome
 from paramserver.worker.transport.refusals import LeaseGone
 from paramserver.worker.types.tensors import Tensors
 
 SPEC = ModelSpec("m", (TensorSpec("w", (9,)),), sgd(1.0), 2, mode=Mode.ROUNDS, min_workers=1, grace_ms=0)
-MODEL = Description(1, 1, SPEC, (Shard(1, 0, 1),), 1, View(1, 0, (0, 0)), True, ())
+MODEL = Description(1, 1, SPEC, (ShardLocation(1, 0, 1),), 1, RankView(1, 0, (0, 0)), True, ())
 
 
 @dataclass
 class Group0:
     """`epochs`: of the leases, by place. A member that has none of them is told so."""
 
-    view: View = MODEL.view
+    view: RankView = MODEL.view
     epochs: list[int] = field(default_factory=lambda: [0, 0])
     taken: set[int] = field(default_factory=set)
     """Places of others."""
-    listed: list[Round] = field(default_factory=list)
+    listed: list[RoundRoster] = field(default_factory=list)
     answers: bool = True
     problem: str = ""
     choosing_rank: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -54,12 +54,12 @@ class Group0:
         self.epochs[rank] += 1
         return RankGrant(self.epochs[rank], self.view, 0, 100_000)
 
-    async def ready(self, model: Description, *, rank: int, lease_epoch: int, **_: Any) -> Standing:
+    async def ready(self, model: Description, *, rank: int, lease_epoch: int, **_: Any) -> RoundStatus:
         if self.epochs[rank] != lease_epoch:
             raise LeaseGone("the lease has ended")
-        return Standing(self.view, (), 0)
+        return RoundStatus(self.view, (), 0)
 
-    async def rounds(self, model: Description, after_view: int) -> list[Round]:
+    async def rounds(self, model: Description, after_view: int) -> list[RoundRoster]:
         if not self.answers:
             await asyncio.Event().wait()
         return [one for one in self.listed if one.view > after_view]
@@ -98,29 +98,29 @@ def member_of(group0: Any) -> Member:
     return Member(network=unused, cluster=unused, routes=unused, watchers=unused, catalogue=group0, model=MODEL)
 
 
-async def contribute(member: Member, within_s: float) -> Finished:
+async def contribute(member: Member, within_s: float) -> RoundOutcome:
     async with asyncio.timeout(within_s):
         return await member.contribute(PushKind.GRADIENT, np.zeros(9, np.float32), 5, Tensors(member.layout))
 
 
-def roster(round_: int, number: int, *epochs: int) -> View:
-    return View(number, round_, epochs, tuple(5 * (epoch > 0) for epoch in epochs))
+def roster(round_: int, number: int, *epochs: int) -> RankView:
+    return RankView(number, round_, epochs, tuple(5 * (epoch > 0) for epoch in epochs))
 
 
 def test_a_contribution_that_is_made_again_is_known_to_have_counted(group0: Group0) -> None:
     """Who is told that it did not would contribute the same steps to the next round."""
 
-    async def run() -> Finished:
+    async def run() -> RoundOutcome:
         member = member_of(group0)
         await member.join()
         group0.view = roster(0, 2, 1, 0)
         with pytest.raises(TimeoutError):
             await contribute(member, 0.05)
-        group0.listed = [Round(number, number + 2, (RoundMember(0, 5, 36),), ()) for number in range(9)]
+        group0.listed = [RoundRoster(number, number + 2, (RoundMember(0, 5, 36),), ()) for number in range(9)]
         group0.view, member.newest = roster(8, 10, 1, 0), 9
         return await contribute(member, 10)
 
-    assert asyncio.run(run()) == Finished(9, True, {0: 5})
+    assert asyncio.run(run()) == RoundOutcome(9, True, {0: 5})
 
 
 def test_a_contribution_that_is_made_again_is_for_the_same_round(group0: Group0) -> None:
@@ -140,7 +140,7 @@ def test_a_contribution_that_is_made_again_is_for_the_same_round(group0: Group0)
 def test_who_loses_its_place_while_it_pushes_goes_on_in_another(
     group0: Group0, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def run() -> tuple[Finished, int | None]:
+    async def run() -> tuple[RoundOutcome, int | None]:
         member = member_of(group0)
         await member.join()
         group0.view = roster(0, 2, 1, 0)
@@ -152,4 +152,4 @@ def test_who_loses_its_place_while_it_pushes_goes_on_in_another(
         monkeypatch.setattr(Pusher, "submit", stand_still)
         return await contribute(member, 10), member.rank
 
-    assert asyncio.run(run()) == (Finished(1, False, {}), 1)
+    assert asyncio.run(run()) == (RoundOutcome(1, False, {}), 1)

@@ -10,7 +10,7 @@ import pytest
 from paramserver.model.layout import Layout
 from paramserver.model.spec import TENSORS_MAX, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import sgd
-from paramserver.server.catalogue.commands import COMMAND_BYTES_MAX, CreateModel, Envelope, decode, encode
+from paramserver.server.catalogue.commands import COMMAND_BYTES_MAX, CommandEnvelope, CreateModel, decode, encode
 from paramserver.wire import protos
 from paramserver.wire.protos import SPEC_BYTES_MAX, shared_spec_proto, spec_from_proto, spec_to_proto
 from paramserver.worker.cluster import catalogue
@@ -108,6 +108,6 @@ def test_specs_of_thousands_of_tensors_fit_into_a_command(count: int, name: str)
     spec = ModelSpec("m", tuple(TensorSpec(name.format(i), (64, 3)) for i in range(count)), sgd(0.1), 1)
     assert spec.validate() == []
     assert spec_to_proto(spec).ByteSize() <= SPEC_BYTES_MAX
-    command = encode(Envelope(CreateModel(spec), 1, 1, b"d" * 32))
+    command = encode(CommandEnvelope(CreateModel(spec), 1, 1, b"d" * 32))
     assert len(command) <= COMMAND_BYTES_MAX
     assert decode(command).command == CreateModel(spec)

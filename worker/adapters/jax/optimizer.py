@@ -24,7 +24,7 @@ from paramserver.common.listing import listed
 from paramserver.model.spec import Reduction
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.jax.optax_chain import Recipe, check_callers
-from paramserver.worker.adapters.jax.pytrees import Form, difference, import_jax, traced
+from paramserver.worker.adapters.jax.pytrees import TreeStructure, difference, import_jax, traced
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
 from paramserver.worker.api.run_identity import RunIdentity, identify_by_weights
@@ -123,7 +123,7 @@ class Optimizer:
         self._asked = asked
         self._frozen = frozenset(asked.get("frozen", ()))
         self._model: Model | None = None
-        self._form: Form
+        self._form: TreeStructure
         self._recipe = recipe
         self._resumed = self._mask_checked = False
         self._received: tuple[int, Mapping[str, Any]] | None = None
@@ -154,7 +154,7 @@ class Optimizer:
             FailedPrecondition: The name belongs to an earlier run with other initial parameters.
             ParameterServerError: Any error of `Client.model`.
         """
-        form = Form.of(params, "init")
+        form = TreeStructure.of(params, "init")
         if self._model is not None:
             if form.shapes != self._form.shapes:
                 raise FailedPrecondition(
@@ -255,7 +255,7 @@ class Optimizer:
         expected, spec = self._form_of_model(), self.model.spec
         alone = spec.ranks == 1 or spec.mode.asynchronous
         check_callers(alone=alone, averages=spec.reduction is Reduction.MEAN, resumed=self._resumed)
-        form = Form.of(params, "update", expected)
+        form = TreeStructure.of(params, "update", expected)
         if form.shapes != expected.shapes:
             raise InvalidArgument(f"params: {difference(expected, form)}", "expected those of init()")
         values = form.host(params)
@@ -303,7 +303,7 @@ class Optimizer:
 
     # --- parts
 
-    def _form_of_model(self) -> Form:
+    def _form_of_model(self) -> TreeStructure:
         """Raises FailedPrecondition before `init`."""
         _ = self.model
         return self._form
@@ -334,7 +334,7 @@ class Optimizer:
 
     def _named(self, grads: Any, call: str) -> dict[str, npt.NDArray[Any]]:
         expected = self._form_of_model()
-        form = Form.of(grads, call, expected)
+        form = TreeStructure.of(grads, call, expected)
         arrays = form.host(grads)
         if self._recipe is not None and not self._mask_checked and form.shapes == expected.shapes:
             self._recipe.check_mask(grads, list(form.shapes))
@@ -365,7 +365,7 @@ def named(tree: Any) -> dict[str, npt.NDArray[Any]]:
     Raises:
         InvalidArgument: A leaf is not an array, two leaves have the same name, or the call is inside `jit`.
     """
-    return Form.of(tree, "named").host(tree)
+    return TreeStructure.of(tree, "named").host(tree)
 
 
 def rebuilt(weights: Mapping[str, Any], like: Any) -> Any:
@@ -378,7 +378,7 @@ def rebuilt(weights: Mapping[str, Any], like: Any) -> Any:
     Raises:
         InvalidArgument: A leaf is missing or has another shape.
     """
-    form = Form.of(like, "rebuilt")
+    form = TreeStructure.of(like, "rebuilt")
     problems = []
     for name, shape in form.shapes.items():
         if name not in weights:

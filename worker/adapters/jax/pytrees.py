@@ -23,7 +23,7 @@ MASTER_HINT = (
 )
 
 
-class Form:
+class TreeStructure:
     """Structure, names and shapes of a pytree, and the devices of its leaves."""
 
     def __init__(self, treedef: Any, shapes: dict[str, tuple[int, ...]], places: list[Any]) -> None:
@@ -33,7 +33,7 @@ class Form:
         """The sharding of each leaf; None: JAX chooses."""
 
     @classmethod
-    def of(cls, tree: Any, call: str, like: Form | None = None) -> Form:
+    def of(cls, tree: Any, call: str, like: TreeStructure | None = None) -> TreeStructure:
         """`like`: the model's form, whose names are used for Flax variables. Raises InvalidArgument."""
         jax = import_jax()
         leaves, treedef = jax.tree_util.tree_flatten_with_path(tree)
@@ -123,7 +123,7 @@ def _name(path: Iterable[Any]) -> str:
     return ".".join(parts).replace("/", ".") or ALONE
 
 
-def difference(expected: Form, found: Form) -> str:
+def difference(expected: TreeStructure, found: TreeStructure) -> str:
     """The differences in names and shapes, in one line."""
     texts = []
     for name in {**expected.shapes, **found.shapes}:

@@ -19,7 +19,7 @@ import torch
 from lightning.fabric.utilities.apply_func import apply_to_collection
 
 from paramserver.numerics.optimizers import sgd
-from paramserver.worker.adapters.pytorch.connection import Connection, once_free
+from paramserver.worker.adapters.pytorch.connection import OptimizerClient, once_free
 from paramserver.worker.adapters.pytorch.settings import RESTART_TIMEOUT_S
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
@@ -45,7 +45,7 @@ class Collectives:
     @contextlib.contextmanager
     def connected(self) -> Iterator[Client]:
         """Hold this rank of the second model. Without this, each call connects for its own duration."""
-        with contextlib.closing(Connection(self._servers, self._timeout, RESTART_TIMEOUT_S)) as connection:
+        with contextlib.closing(OptimizerClient(self._servers, self._timeout, RESTART_TIMEOUT_S)) as connection:
             with once_free(lambda: self._open(connection.client)) as self._model:
                 try:
                     yield connection.client

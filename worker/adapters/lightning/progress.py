@@ -20,7 +20,7 @@ _CHECKPOINT_FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_def
 """These decide which collective calls a ModelCheckpoint makes, but are not in its state dict."""
 
 
-class Progress:
+class FitProgress:
     def __init__(self, trainer: pl.Trainer) -> None:
         self._trainer = trainer
         self.position = DataPosition(trainer)

@@ -27,7 +27,7 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.lightning import checks, metrics
 from paramserver.worker.adapters.lightning.collectives import Collectives, on_device, with_devices
-from paramserver.worker.adapters.lightning.progress import Progress
+from paramserver.worker.adapters.lightning.progress import FitProgress
 from paramserver.worker.adapters.pytorch.embeddings import check_no_tables
 from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
 from paramserver.worker.adapters.pytorch.run_facts import data_digest, plain_settings
@@ -90,7 +90,7 @@ class ParamServerStrategy(ParallelStrategy):
         self._collectives = Collectives(name, servers, self._rank, self._ranks, timeout)
         self._closing = contextlib.ExitStack()
         self.distributed_optimizer: DistributedOptimizer | None = None
-        self._progress: Progress | None = None
+        self._progress: FitProgress | None = None
         self._begun: int | None = None
         """The step that began last. None outside the training loop."""
         self._phase = "new"
@@ -145,7 +145,7 @@ class ParamServerStrategy(ParallelStrategy):
         trainer = self.lightning_module.trainer
         if trainer.state.fn == TrainerFn.FITTING:
             checks.check_fit(trainer)
-            self._progress = Progress(trainer)
+            self._progress = FitProgress(trainer)
         if len(self.parallel_devices) > self._ranks:
             message = "the Trainer has %d devices, but the job has %d workers; start one worker per device with %s"
             log.warning(message, len(self.parallel_devices), self._ranks, "`paramserver launch -n` or torchrun")
@@ -174,7 +174,7 @@ class ParamServerStrategy(ParallelStrategy):
             )
         self._phase = own[:16]  # results that are stored for other weights do not apply
 
-    def _setup_fit(self, trainer: pl.Trainer, progress: Progress) -> None:
+    def _setup_fit(self, trainer: pl.Trainer, progress: FitProgress) -> None:
         check_no_tables(self.lightning_module, "the Lightning strategy")  # its checkpoints would lack the rows
         if checkpoint := trainer._checkpoint_connector._loaded_checkpoint:
             checks.check_checkpoint(self._client, self._name, trainer.ckpt_path, checkpoint.get("global_step", 0))

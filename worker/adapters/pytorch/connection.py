@@ -28,7 +28,7 @@ _shared: dict[tuple[int, str, str], Client] = {}
 _users: Counter[Client] = Counter()
 
 
-class Connection:
+class OptimizerClient:
     def __init__(self, servers: str | Sequence[str] | Client | None, timeout: float | None, default: float) -> None:
         """`timeout`: the caller's, for every call. `default`: for the calls of a new client if that is None."""
         self._owned = not isinstance(servers, Client)

@@ -30,8 +30,8 @@ from paramserver.worker.adapters.pytorch.run_facts import hyperparameters
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
-from paramserver.worker.local_steps.run import CountsProcesses, Run
-from paramserver.worker.local_steps.settings import USUAL_OUTER, Settings
+from paramserver.worker.local_steps.run import CountsProcesses, DiLoCoRun
+from paramserver.worker.local_steps.settings import USUAL_OUTER, DiLoCoSettings
 
 __all__ = ["DiLoCo"]
 
@@ -111,7 +111,7 @@ class DiLoCo:
             Unavailable: No server responds.
         """
         self._inner = inner = _unwrapped(inner)
-        settings = Settings(
+        settings = DiLoCoSettings(
             name=name,
             sync_every=sync_every,
             outer=USUAL_OUTER if outer is None else outer,
@@ -153,13 +153,15 @@ class DiLoCo:
             undo.callback(inner.register_step_post_hook(self._after_step).remove)
             self._closing = undo.pop_all()
 
-    def _open(self, settings: Settings, servers: str | Sequence[str] | Client | None, may_count_processes: bool) -> Run:
+    def _open(
+        self, settings: DiLoCoSettings, servers: str | Sequence[str] | Client | None, may_count_processes: bool
+    ) -> DiLoCoRun:
         replica = TorchReplica(self._tensors, self._group)
         shared = {one.name: getattr(settings, one.name) for one in fields(settings) if one.name != "options"}
         shared |= {**settings.options, **{f"tensor {name!r}": entry for name, entry in replica.entries.items()}}
         shared |= {f"the type of {name!r}": self._tensors[name].dtype for name in self._tensors}
         self._group.agree("DiLoCo", shared, settings.timeout)
-        return Run(
+        return DiLoCoRun(
             settings,
             servers,
             replica,

@@ -10,14 +10,14 @@ import numpy.typing as npt
 import torch
 
 from paramserver.common.checksum import digest
-from paramserver.worker.adapters.pytorch.groups.exchange import Exchange
+from paramserver.worker.adapters.pytorch.groups.exchange import ShareExchange
 from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.adapters.pytorch.process_group import TorchGroup, local_part
 from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint, differing, fingerprints
 from paramserver.worker.adapters.pytorch.weights.module_weights import DTYPES
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
-from paramserver.worker.local_steps.replica import Entry, Role
+from paramserver.worker.local_steps.replica import TensorEntry, TensorRole
 from paramserver.worker.shares.share import Share
 from paramserver.worker.types.tensors import Array
 
@@ -31,16 +31,24 @@ class TorchReplica:
     def __init__(self, tensors: ModuleTensors, group: TorchGroup) -> None:
         """Raises InvalidArgument for a tensor whose type cannot be exchanged."""
         self._tensors, self._group = tensors, group
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, TensorEntry] = {}
         for name in tensors:
             tensor = tensors[name]
-            role = Role.BUFFER if name in tensors.buffers else Role.TRAINED if tensor.requires_grad else Role.FROZEN
-            if (role is Role.TRAINED and tensor.dtype not in DTYPES) or (role is Role.BUFFER and tensor.is_complex()):
+            role = (
+                TensorRole.BUFFER
+                if name in tensors.buffers
+                else TensorRole.TRAINED
+                if tensor.requires_grad
+                else TensorRole.FROZEN
+            )
+            if (role is TensorRole.TRAINED and tensor.dtype not in DTYPES) or (
+                role is TensorRole.BUFFER and tensor.is_complex()
+            ):
                 received = str(tensor.dtype).removeprefix("torch.")
                 raise InvalidArgument(f"tensor {name!r}: expected float32, bfloat16 or float16, received {received}")
-            if role is not Role.FROZEN and tensor.layout is not torch.strided:
+            if role is not TensorRole.FROZEN and tensor.layout is not torch.strided:
                 raise InvalidArgument(f"tensor {name!r}: expected a dense tensor, received {tensor.layout}")
-            self.entries[name] = Entry(tuple(tensor.shape), role, tuple(tensors.aliases[name]))
+            self.entries[name] = TensorEntry(tuple(tensor.shape), role, tuple(tensors.aliases[name]))
 
     def read(self, name: str) -> npt.NDArray[Any]:
         whole = self._group.gather(self._tensors[name])
@@ -54,7 +62,7 @@ class TorchReplica:
         _round(values, self._tensors[name].dtype)
 
     def parts(self, share: Share, names: Mapping[str, str]) -> _Parts:
-        return _Parts(self._tensors, Exchange(self._group, self._tensors, share, names))
+        return _Parts(self._tensors, ShareExchange(self._group, self._tensors, share, names))
 
     def fingerprint(self, name: str) -> bytes:
         whole = self._group.gather(self._tensors[name])
@@ -66,7 +74,7 @@ class TorchReplica:
 
 
 class _Parts:
-    def __init__(self, tensors: ModuleTensors, exchange: Exchange) -> None:
+    def __init__(self, tensors: ModuleTensors, exchange: ShareExchange) -> None:
         self._tensors, self._exchange = tensors, exchange
 
     def read(self, name: str) -> npt.NDArray[Any]:

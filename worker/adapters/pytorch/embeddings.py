@@ -19,7 +19,7 @@ import torch
 
 from paramserver.common.listing import listed
 from paramserver.numerics.optimizers import sgd
-from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.batches import RowGradients
 from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, distinct, hashed, initial_rows
 from paramserver.numerics.tables.optimizers import RowOptimizer
 from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, TableSpec
@@ -182,7 +182,7 @@ class TableModule(torch.nn.Module):
             return gradient[:0]
         return gradient
 
-    def _batch(self, gradient: torch.Tensor) -> Batch:
+    def _batch(self, gradient: torch.Tensor) -> RowGradients:
         """`gradient` is the result of `_gradient`, in host memory."""
         hashes, counts, rows = self._hashes, self._counts, gradient.float().contiguous().numpy()
         if self.padding_idx is not None and self._expires:  # a zero gradient keeps its row from expiring
@@ -193,7 +193,9 @@ class TableModule(torch.nn.Module):
                 np.insert(counts, at, 1),
                 np.insert(rows, at, 0, axis=0),
             )
-        return Batch(hashes, rows, np.minimum(counts, ADMIT_AFTER_MAX).astype(np.uint8) if self._counted else None)
+        return RowGradients(
+            hashes, rows, np.minimum(counts, ADMIT_AFTER_MAX).astype(np.uint8) if self._counted else None
+        )
 
     # --- what PyTorch expects of a module
 

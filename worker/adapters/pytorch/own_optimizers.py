@@ -13,10 +13,10 @@ import torch
 from paramserver.numerics.optimizers import Replace
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.hyperparameters import check_not_wrapped, lacked_by_servers
-from paramserver.worker.adapters.pytorch.settings import Settings, other_place
+from paramserver.worker.adapters.pytorch.settings import OptimizerSettings, other_place
 from paramserver.worker.adapters.pytorch.state.shared_state import needing_new_servers
 from paramserver.worker.adapters.pytorch.state.snapshot import NO_LIMIT, Snapshot, difference, leaves, mapped, placed
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
@@ -294,7 +294,7 @@ def _as_given(given: Any, loaded: Any) -> Any:
     return mapped(given, lambda one, path: one.to(devices.get(path, one.device)) if torch.is_tensor(one) else one)
 
 
-class OwnSettings(Settings):
+class OwnSettings(OptimizerSettings):
     """The model of optimizers that run on the workers. The servers only replace its values."""
 
     def _translate(self, optimizer: Any) -> None:
@@ -304,7 +304,7 @@ class OwnSettings(Settings):
     def grouped(self) -> bool:
         return True
 
-    def open_model(self, client: Client, open_with: Callable[..., Model], weights: Weights) -> Model:
+    def open_model(self, client: Client, open_with: Callable[..., Model], weights: ModuleWeights) -> Model:
         groups: Sequence[Replace] = [Replace()] * len(self.optimizer.param_groups)
         try:
             with needing_new_servers(f"{self.optimizer.name} on the workers"):

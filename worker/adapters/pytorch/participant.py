@@ -14,11 +14,11 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch.gradients.collector import Gradients, Scaling
+from paramserver.worker.adapters.pytorch.gradients.collector import GradientCollector, Scaling
 from paramserver.worker.adapters.pytorch.gradients.final_gradients import FinalGradients
 from paramserver.worker.adapters.pytorch.run_facts import data_digest
-from paramserver.worker.adapters.pytorch.settings import Settings
-from paramserver.worker.adapters.pytorch.state.followers import Follower
+from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
+from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.run_identity import DATA, RunIdentity
@@ -30,11 +30,11 @@ _threads = threading.local()
 
 class Participant(abc.ABC):
     model: Model
-    settings: Settings
-    gradients: Gradients | FinalGradients
+    settings: OptimizerSettings
+    gradients: GradientCollector | FinalGradients
 
     def __init__(self) -> None:
-        self.tracker: Tracker | Follower | None = None
+        self.tracker: Tracker | SecondaryOptimizer | None = None
         self.started = False
         """Whether this process has finished a step."""
         self._checked = self._elastic = self._left = False
@@ -67,14 +67,14 @@ class Participant(abc.ABC):
             )
         self._check_before_first_step()
         self.check_run(RunIdentity.require_hyperparameters)
-        follower = Follower(tracker, self._new_tracker({}), self.rewind_to, self.settings.param_groups)
+        follower = SecondaryOptimizer(tracker, self._new_tracker({}), self.rewind_to, self.settings.param_groups)
         tracker.add(follower)
         self.tracker = self.gradients.tracker = follower
         self._checked = False
 
     def track(self, objects: dict[str, Any]) -> None:
         given = {name: one for name, one in objects.items() if one is not None}
-        if isinstance(self.tracker, Follower) and self.tracker.track(given):
+        if isinstance(self.tracker, SecondaryOptimizer) and self.tracker.track(given):
             return
         if self.tracker is not None or self.started:
             raise FailedPrecondition("track() was called twice, or after a step", "call it once, before the loop")

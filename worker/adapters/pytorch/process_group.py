@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from paramserver.worker.api.group import Group
+from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
@@ -103,7 +103,7 @@ def group_of(
     return TorchGroup(given, tensors.values())
 
 
-class TorchGroup(Group):
+class TorchGroup(WorkerGroup):
     def __init__(self, group: ProcessGroup | None, tensors: Collection[torch.Tensor] = ()) -> None:
         """`group` None is a single process. `tensors` show which device this process uses."""
         self._group = group

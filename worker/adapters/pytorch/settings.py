@@ -11,7 +11,7 @@ import torch
 from paramserver.numerics.optimizers import OptimizerSpec, Replace
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.hyperparameters import Hyperparameters
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
@@ -20,7 +20,7 @@ RESTART_TIMEOUT_S = 600.0
 """The default timeout with an optimizer of `torch.optim`. A step must outlast the restart of another worker."""
 
 
-class Settings:
+class OptimizerSettings:
     UNUSED: tuple[str, ...] = ("error", "zeros", "skip")
     DEFAULT_UNUSED = "skip"
     TIMEOUT_S = RESTART_TIMEOUT_S
@@ -52,7 +52,7 @@ class Settings:
         groups: list[dict[str, Any]] = self._owner.param_groups
         return groups
 
-    def open_model(self, client: Client, open_with: Callable[..., Model], weights: Weights) -> Model:
+    def open_model(self, client: Client, open_with: Callable[..., Model], weights: ModuleWeights) -> Model:
         """`open_with` takes the spec of the existing model, if it is known, and further options of `Client.model`."""
         assert self.hyperparameters is not None
         groups = self.hyperparameters.read(self.optimizer.param_groups)

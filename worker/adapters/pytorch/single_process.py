@@ -18,21 +18,21 @@ from paramserver.numerics.optimizers import OptimizerSpec, sgd
 from paramserver.numerics.tables.keys import Distinct
 from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch import run_facts
-from paramserver.worker.adapters.pytorch.connection import Connection
-from paramserver.worker.adapters.pytorch.gradients.collector import Gradients, Scaling
+from paramserver.worker.adapters.pytorch.connection import OptimizerClient
+from paramserver.worker.adapters.pytorch.gradients.collector import GradientCollector, Scaling
 from paramserver.worker.adapters.pytorch.gradients.mean_gradients import MeanGradients
 from paramserver.worker.adapters.pytorch.hyperparameters import to_torch
 from paramserver.worker.adapters.pytorch.participant import Participant
 from paramserver.worker.adapters.pytorch.process_group import wrappers_around
-from paramserver.worker.adapters.pytorch.settings import Settings
+from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.state.large_objects import SharingTracker
 from paramserver.worker.adapters.pytorch.state.shared_state import SharedState
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.tables import ModuleTables
 from paramserver.worker.adapters.pytorch.ungrouped import Ungrouped
 from paramserver.worker.adapters.pytorch.weights import frozen, loading
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights, named_groups
-from paramserver.worker.adapters.pytorch.weights.transfer import Transfer
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights, named_groups
+from paramserver.worker.adapters.pytorch.weights.transfer import WeightTransfer
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.run_identity import RunIdentity
 from paramserver.worker.concurrency.futures import Future
@@ -45,8 +45,8 @@ log = logging.getLogger("paramserver")
 
 
 class SingleProcess(Participant):
-    SETTINGS = Settings
-    gradients: Gradients
+    SETTINGS = OptimizerSettings
+    gradients: GradientCollector
 
     def __init__(
         self,
@@ -83,9 +83,11 @@ class SingleProcess(Participant):
         with contextlib.ExitStack() as undo:
             self._tables = ModuleTables(source, optimizer, settings.hyperparameters)
             placeholders = list(self._tables.parameters.values())
-            self._weights = Weights(source, settings.optimizer.param_groups if settings.grouped else None, placeholders)
+            self._weights = ModuleWeights(
+                source, settings.optimizer.param_groups if settings.grouped else None, placeholders
+            )
             undo.callback(self._weights.close)
-            connection = Connection(servers, timeout, settings.TIMEOUT_S)
+            connection = OptimizerClient(servers, timeout, settings.TIMEOUT_S)
             undo.callback(connection.close)
             self.client = connection.client
             if settings.grouped:
@@ -97,7 +99,7 @@ class SingleProcess(Participant):
             self._steps = steps = steps_of(self.model)
             self.shared = SharedState(self.client, self.model, timeout)
             undo.callback(self.shared.close)
-            self.transfer = Transfer(self.model, self._weights, options, timeout)
+            self.transfer = WeightTransfer(self.model, self._weights, options, timeout)
             self._opened_at = self.model.step
             current = initial == run_facts.weights_digest(self._weights.parameters.values())
             facts = run_facts.hyperparameters(settings.optimizer.param_groups if settings.grouped else ())
@@ -107,7 +109,7 @@ class SingleProcess(Participant):
             if watch and options.get("local_update"):
                 self.gradients = MeanGradients(*parts, watch=True, prepare=self._prepare_to_send, timeout=timeout)
             else:
-                self.gradients = Gradients(*parts, watch=watch)
+                self.gradients = GradientCollector(*parts, watch=watch)
             undo.enter_context(self._tables.attach(self._read_rows, self.gradients.note))
             self._closing = undo.pop_all()
         steps.between_steps = self.begin_step

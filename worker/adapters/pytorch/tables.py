@@ -14,7 +14,7 @@ import torch
 
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import OptimizerSpec, adam, sgd
-from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.batches import RowGradients
 from paramserver.numerics.tables.keys import Distinct
 from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer
 from paramserver.numerics.tables.spec import TableSpec
@@ -118,7 +118,7 @@ class ModuleTables:
             rates[name] = now
         return rates or None
 
-    def rows(self, unused: str) -> dict[str, Batch]:
+    def rows(self, unused: str) -> dict[str, RowGradients]:
         """The gradients of the tables that the step updates. Raises InvalidArgument, FailedPrecondition."""
         found = {}
         gradients = to_host(
@@ -133,7 +133,7 @@ class ModuleTables:
                     raise InvalidArgument(f"table {name!r} was unfrozen, but has no optimizer", _OWN_OPTIMIZER)
                 found[name] = module._batch(gradients[name])
             elif module.touched.requires_grad and unused == "zeros":
-                found[name] = Batch.empty(self.specs[name])
+                found[name] = RowGradients.empty(self.specs[name])
             elif module.touched.requires_grad and unused == "error":
                 raise InvalidArgument(
                     f"table {name!r}: expected a gradient, received none",

@@ -14,8 +14,8 @@ import torch
 
 from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import OptimizerSpec
-from paramserver.worker.adapters.pytorch.settings import Settings
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.cluster.catalogue import Description
@@ -23,7 +23,7 @@ from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 
-class Ungrouped(Settings):
+class Ungrouped(OptimizerSettings):
     UNUSED = ("error", "zeros")
     DEFAULT_UNUSED = "error"
     TIMEOUT_S = TIMEOUT_S
@@ -34,7 +34,7 @@ class Ungrouped(Settings):
         super().__init__(owner, optimizer, unused)
         self._timeout = timeout
 
-    def open_model(self, client: Client, open_with: Callable[..., Model], weights: Weights) -> Model:
+    def open_model(self, client: Client, open_with: Callable[..., Model], weights: ModuleWeights) -> Model:
         self._client = client
         self._parameters = [*weights.parameters.values(), *weights.placeholders]
         self._frozen = {name: one for name, one in weights.parameters.items() if not one.requires_grad}

@@ -21,7 +21,7 @@ class _Indices(list[Any]):
     seed = 0
 
 
-class Shard:
+class RankBatchSampler:
     """A batch sampler that yields the batches that Accelerate gives this rank under DDP."""
 
     def __init__(self, batches: Any, args: transformers.TrainingArguments) -> None:

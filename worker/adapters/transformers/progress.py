@@ -29,7 +29,7 @@ _STATE_FIELDS = (
 _COUNTERS = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 
 
-class Progress:
+class TrainerProgress:
     """The state of the training loop that is stored with every step."""
 
     def __init__(self, trainer: Trainer, batches_per_epoch: int) -> None:

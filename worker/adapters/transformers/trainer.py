@@ -33,8 +33,8 @@ from paramserver.worker.adapters.transformers.arguments import (
     launcher_hidden,
     settings_of,
 )
-from paramserver.worker.adapters.transformers.batches import SeededDataset, Shard, unchanged
-from paramserver.worker.adapters.transformers.progress import Progress
+from paramserver.worker.adapters.transformers.batches import RankBatchSampler, SeededDataset, unchanged
+from paramserver.worker.adapters.transformers.progress import TrainerProgress
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import DATA, RunIdentity
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -110,7 +110,7 @@ class Trainer(transformers.Trainer):
         self._servers = servers
         self._distributed: DistributedOptimizer | None = None
         self._checkpoint: str | None = None
-        self._progress = Progress(self, 0)
+        self._progress = TrainerProgress(self, 0)
         self._initial_attributes: dict[str, Any] | None = None
         with launcher_hidden():
             super().__init__(model, args, *positional, **keywords)
@@ -177,7 +177,7 @@ class Trainer(transformers.Trainer):
         stock = super().get_train_dataloader()
         return torch.utils.data.DataLoader(
             SeededDataset(stock.dataset, stock.collate_fn),
-            batch_sampler=Shard(stock.batch_sampler, self.args),
+            batch_sampler=RankBatchSampler(stock.batch_sampler, self.args),
             collate_fn=unchanged,
             num_workers=stock.num_workers,
             pin_memory=stock.pin_memory,
@@ -190,12 +190,12 @@ class Trainer(transformers.Trainer):
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """As in Transformers. Raises InvalidArgument for a data loader that is not sharded by this class."""
-        if not isinstance(getattr(dataloader, "batch_sampler", None), Shard):
+        if not isinstance(getattr(dataloader, "batch_sampler", None), RankBatchSampler):
             raise InvalidArgument(
                 "get_train_dataloader() was overridden, so every rank could receive the same batches",
                 "use data_collator=, or override _get_train_sampler()",
             )
-        self._progress = Progress(self, len(dataloader))
+        self._progress = TrainerProgress(self, len(dataloader))
         return super().set_initial_training_values(args, dataloader)
 
     # --- starting and resuming

@@ -23,7 +23,7 @@ _KEPT = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class ImageBatch:
     """images float32 [size, height, width], augmented and normalised; labels int64 [size]."""
 
     images: FloatArray
@@ -41,12 +41,12 @@ class Batches:
         self._augmentation = augmentation
         self._orders: dict[int, IntArray] = {}
 
-    def make(self, step: int) -> Batch:
+    def make(self, step: int) -> ImageBatch:
         epochs, samples = self.places(step)
         data = self._data
         images = data.scaled(data.training.pixels[samples])
         images = self._augmentation.apply(images, self._seed, epochs, samples)
-        return Batch(data.normalised(images), data.training.labels[samples])
+        return ImageBatch(data.normalised(images), data.training.labels[samples])
 
     def places(self, step: int) -> tuple[IntArray, IntArray]:
         """The data epoch and the sample of each row of the batch."""

@@ -20,8 +20,8 @@ import numpy.typing as npt
 from paramserver.worker.bundled.training.convolution import overlapped, pooled, unpooled, windows
 from paramserver.worker.bundled.training.layers import (
     Array,
-    Gradients,
-    Sink,
+    GradientSink,
+    NamedGradients,
     dense,
     he_uniform,
     mean_cross_entropy,
@@ -114,7 +114,7 @@ class Cnn:
         images: Array,
         labels: Array,
         scale: float = 1.0,
-        into: Sink | None = None,
+        into: GradientSink | None = None,
     ) -> tuple[Array, dict[str, Array]]:
         """Mean cross-entropy over the batch (a scalar array), and the gradient of `scale` times it, by tensor.
         images [n, height, width], labels [n] integers. Each tensor's goes to `into`, too, before the next is begun."""
@@ -125,7 +125,7 @@ class Cnn:
         logits = dense(xp, hidden, weights["dense1.weight"], weights["dense1.bias"])
         loss, upstream = mean_cross_entropy(xp, logits, labels, scale)
 
-        gradient = Gradients(into)
+        gradient = NamedGradients(into)
         for layer, inputs in ((1, hidden), (0, flat)):
             gradient[f"dense{layer}.weight"] = product(xp, inputs.T, upstream)
             gradient[f"dense{layer}.bias"] = total(upstream)

@@ -25,7 +25,7 @@ from paramserver.worker.bundled.data.batches import Batches
 from paramserver.worker.bundled.data.checks import BAD_ROWS, OnBadRows
 from paramserver.worker.bundled.data.dataset import Dataset
 from paramserver.worker.bundled.training.mixed import Mixed
-from paramserver.worker.bundled.training.network import NETWORKS, Network, build
+from paramserver.worker.bundled.training.network import NETWORKS, NeuralNetwork, build
 from paramserver.worker.errors import InvalidArgument
 
 PRECISIONS = ("fp32", "mixed")
@@ -156,7 +156,7 @@ class TrainConfig:
             non_finite=NonFinite.SKIP if self.precision == "mixed" else NonFinite.REJECT,
         )
 
-    def build(self, xp: Any = np) -> Network:
+    def build(self, xp: Any = np) -> NeuralNetwork:
         """Raises as `spec`."""
         if self.data == digits.NAME:  # known without scikit-learn
             image, classes = (digits.SIDE, digits.SIDE), self.classes

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.worker.bundled.training.layers import Array, cross_entropy
-from paramserver.worker.bundled.training.network import Network
+from paramserver.worker.bundled.training.network import NeuralNetwork
 
 IMAGES_AT_ONCE = 256
 """A bound on memory: windows of a convolution take nine times their input."""
@@ -42,7 +42,7 @@ class Evaluation:
 
 
 def evaluate(
-    network: Network,
+    network: NeuralNetwork,
     weights: Mapping[str, Array],
     images: Array,
     labels: npt.NDArray[np.int64],

@@ -36,16 +36,16 @@ def he_uniform(domain: int, seed: int, layer: int, shape: tuple[int, ...], input
     return ((2.0 * uniform - 1.0) * limit).astype(np.float32).reshape(shape)
 
 
-class Sink(Protocol):
+class GradientSink(Protocol):
     """Takes gradients by tensor name as they are made: such as `paramserver.worker.api.link.Link`."""
 
     def __setitem__(self, name: str, gradient: Array) -> None: ...
 
 
-class Gradients(dict[str, Array]):
+class NamedGradients(dict[str, Array]):
     """By tensor name. What is set is handed on to `into` at once."""
 
-    def __init__(self, into: Sink | None = None) -> None:
+    def __init__(self, into: GradientSink | None = None) -> None:
         super().__init__()
         self._into = into
 

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.worker.bundled.training.layers import Array, Gradients, Sink
-from paramserver.worker.bundled.training.network import Network
+from paramserver.worker.bundled.training.layers import Array, GradientSink, NamedGradients
+from paramserver.worker.bundled.training.network import NeuralNetwork
 
 SCALES = tuple(2.0**power for power in (12, 9, 6, 3, 0))
 
@@ -28,9 +28,9 @@ def _quiet() -> Any:
 
 
 class Mixed:
-    """A `Network` around another."""
+    """A `NeuralNetwork` around another."""
 
-    def __init__(self, inner: Network, xp: Any = np) -> None:
+    def __init__(self, inner: NeuralNetwork, xp: Any = np) -> None:
         self._inner = inner
         self._xp = xp
 
@@ -46,7 +46,7 @@ class Mixed:
         images: Array,
         labels: Array,
         scale: float = 1.0,
-        into: Sink | None = None,
+        into: GradientSink | None = None,
     ) -> tuple[Array, dict[str, Array]]:
         with _quiet():
             halves, images = self._halves(weights), images.astype(np.float16)
@@ -55,7 +55,7 @@ class Mixed:
                 if self._finite(scaled):
                     break
         factor = scale / tried
-        gradient = Gradients(into)
+        gradient = NamedGradients(into)
         for name, array in scaled.items():
             gradient[name] = array.astype(np.float32) * factor
         return loss, gradient

@@ -15,8 +15,8 @@ import numpy.typing as npt
 
 from paramserver.worker.bundled.training.layers import (
     Array,
-    Gradients,
-    Sink,
+    GradientSink,
+    NamedGradients,
     dense,
     he_uniform,
     mean_cross_entropy,
@@ -59,7 +59,7 @@ class Mlp:
         images: Array,
         labels: Array,
         scale: float = 1.0,
-        into: Sink | None = None,
+        into: GradientSink | None = None,
     ) -> tuple[Array, dict[str, Array]]:
         """Mean cross-entropy over the batch (a scalar array), and the gradient of `scale` times it, by tensor.
         images [n, ...] of sizes[0] values each, labels [n] integers. Each tensor's goes to `into`, too, before the next
@@ -68,7 +68,7 @@ class Mlp:
         inputs = self._inputs(weights, images)
         logits = self._affine(weights, self.layers - 1, inputs[-1])
         loss, upstream = mean_cross_entropy(xp, logits, labels, scale)
-        gradient = Gradients(into)
+        gradient = NamedGradients(into)
         for layer in reversed(range(self.layers)):
             gradient[weight_name(layer)] = product(xp, inputs[layer].T, upstream)
             gradient[bias_name(layer)] = total(upstream)

@@ -12,13 +12,13 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.worker.bundled.training.cnn import Cnn
-from paramserver.worker.bundled.training.layers import Array, Sink
+from paramserver.worker.bundled.training.layers import Array, GradientSink
 from paramserver.worker.bundled.training.mlp import Mlp
 
 NETWORKS = ("mlp", "cnn")
 
 
-class Network(Protocol):
+class NeuralNetwork(Protocol):
     """Weights and gradients go by tensor name; images are [n, height, width], labels [n] integers."""
 
     def shapes(self) -> dict[str, tuple[int, ...]]: ...
@@ -33,7 +33,7 @@ class Network(Protocol):
         images: Array,
         labels: Array,
         scale: float = 1.0,
-        into: Sink | None = None,
+        into: GradientSink | None = None,
     ) -> tuple[Array, dict[str, Array]]:
         """The mean loss, unscaled, and the gradient of `scale` times it; `into` gets each tensor's, too, as soon as it
         is final."""
@@ -44,7 +44,7 @@ class Network(Protocol):
         ...
 
 
-def build(name: str, image: tuple[int, int], classes: int, hidden: tuple[int, ...], xp: Any = np) -> Network:
+def build(name: str, image: tuple[int, int], classes: int, hidden: tuple[int, ...], xp: Any = np) -> NeuralNetwork:
     """`hidden`: units of the layers of an mlp. Raises ValueError for an unknown name or an image that is too small."""
     if name == "mlp":
         return Mlp((image[0] * image[1], *hidden, classes), xp)

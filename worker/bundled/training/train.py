@@ -24,7 +24,7 @@ from paramserver.worker.api.arguments import ANY_RANK
 from paramserver.worker.api.client import Client, SessionPlace, connect
 from paramserver.worker.api.link import Link
 from paramserver.worker.api.model import Model
-from paramserver.worker.bundled.data.batches import Batch
+from paramserver.worker.bundled.data.batches import ImageBatch
 from paramserver.worker.bundled.data.prefetch import Prefetch
 from paramserver.worker.bundled.training.config import EVALUATE_EVERY_MIN, TrainConfig
 from paramserver.worker.bundled.training.evaluate import Evaluation, evaluate
@@ -200,7 +200,7 @@ class _Run:
         self._emit(ended)
         return TrainResult(first_step, model.step, found, ended.digest, ended.time_s - began, claimed)
 
-    def _push(self, link: Link, batch: Batch, step: int) -> tuple[float, Future[Tensors]]:
+    def _push(self, link: Link, batch: ImageBatch, step: int) -> tuple[float, Future[Tensors]]:
         """Compute this rank's gradient, begin to push it, and return the loss. If the device runs out of memory, unused
         memory is freed and the gradient computed once more; nothing of the step was sent then."""
         try:
@@ -211,7 +211,7 @@ class _Run:
             loss = self._gradient(link, batch)
         return loss, link.push_pull(step=step, timeout=min(self._config.patience_s, ATTEMPT_S))
 
-    def _gradient(self, link: Link, batch: Batch) -> float:
+    def _gradient(self, link: Link, batch: ImageBatch) -> float:
         """It goes to `link` tensor by tensor, and is copied to the host while the rest is computed."""
         device = self._device
         with device.guarded("computing a gradient"):

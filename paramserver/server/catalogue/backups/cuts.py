@@ -25,7 +25,7 @@ from paramserver.server.catalogue.commands import PinModel, TakeCut
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
 from paramserver.server.catalogue.reconciler import ShardReconciler
-from paramserver.server.catalogue.state import AccessToken, Model, ModelId, PinStage, SessionId
+from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord, PinStage, SessionId
 
 T = TypeVar("T")
 
@@ -35,10 +35,10 @@ RETRY_AFTER_MS = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class CutRecord:
     """Group 0's state at that moment. `pinned`: the trained models that have values; their pins hold the versions."""
 
-    models: Mapping[ModelId, Model]
+    models: Mapping[ModelId, ModelRecord]
     pinned: frozenset[ModelId]
     tokens: tuple[AccessToken, ...]
 
@@ -60,7 +60,7 @@ class Cuts:
         self._turn = asyncio.Lock()
         self._number = 0
 
-    async def take(self, session: SessionId, only: ModelId | None = None) -> Cut:
+    async def take(self, session: SessionId, only: ModelId | None = None) -> CutRecord:
         """The pins are that session's, and replace those of an earlier cut of its. `only`: cut this model alone. Raises
         `Refusal`; asked again, it takes another one."""
         async with self._turn:
@@ -91,7 +91,7 @@ class Cuts:
                 await self._placed(one)
             return cut
 
-    def _models(self, only: ModelId | None) -> Mapping[ModelId, Model]:
+    def _models(self, only: ModelId | None) -> Mapping[ModelId, ModelRecord]:
         return {model: one for model, one in self._machine.models.items() if only in (None, model)}
 
     async def _resume(self, leaders: Iterable[ObservedGroup]) -> list[BaseException]:
@@ -99,7 +99,9 @@ class Cuts:
         calls = (self._node_client.resume(one, self._number) for one in leaders)
         return [one for one in await asyncio.gather(*calls, return_exceptions=True) if isinstance(one, BaseException)]
 
-    async def _pin(self, session: SessionId, paused: Iterable[Mapping[ModelId, int]], only: ModelId | None) -> Cut:
+    async def _pin(
+        self, session: SessionId, paused: Iterable[Mapping[ModelId, int]], only: ModelId | None
+    ) -> CutRecord:
         """A block at the highest version has it from all ranks, so every rank had begun that step: the other blocks get
         there by themselves."""
         steps: dict[ModelId, int] = {}
@@ -111,14 +113,14 @@ class Cuts:
             TakeCut(session, tuple(PinModel(one.model, one.generation, steps.get(one.model, 0)) for one in trained))
         )
         models, tokens = self._machine.models, tuple(self._machine.placement.tokens.values())
-        return Cut(models, frozenset(one.model for one in trained), tokens)
+        return CutRecord(models, frozenset(one.model for one in trained), tokens)
 
-    async def _placed(self, model: Model) -> None:
+    async def _placed(self, model: ModelRecord) -> None:
         """Wait until every group keeps the version that the model is pinned at. A group that has gone past it has the
         pin moved to a later one, which is of another moment."""
         pin, name = model.pin, model.spec.name
 
-        def look(now: Model) -> bool | None:
+        def look(now: ModelRecord) -> bool | None:
             if pin is None or now.pinned is None or now.pinned.number != pin.number:
                 raise _again(f"the pin of {name!r} expired before all groups had set it")
             if now.pinned.step != pin.step:
@@ -133,22 +135,22 @@ class Cuts:
             raise
 
 
-def _trained(models: Mapping[ModelId, Model]) -> list[Model]:
+def _trained(models: Mapping[ModelId, ModelRecord]) -> list[ModelRecord]:
     return [one for one in models.values() if one.open and not one.loading and one.spec.mode is not Mode.PUBLISHED]
 
 
-def _may_advance(model: Model) -> bool:
+def _may_advance(model: ModelRecord) -> bool:
     """Whether its pin must be placed during the pause. The pin of an asynchronous model names no version, so a late
     one would go unnoticed (Y4 one-moment)."""
     return model.spec.mode.asynchronous or any(lease.held for lease in model.leases)
 
 
-def _groups(models: Mapping[ModelId, Model]) -> tuple[GroupId, ...]:
+def _groups(models: Mapping[ModelId, ModelRecord]) -> tuple[GroupId, ...]:
     """All that hold blocks of trained models."""
     return tuple(sorted({group for model in _trained(models) for group in model.groups}))
 
 
-def _check_free(models: Mapping[ModelId, Model], session: SessionId) -> None:
+def _check_free(models: Mapping[ModelId, ModelRecord], session: SessionId) -> None:
     for model in _trained(models):
         if model.pinned is not None and model.pinned.session != session:
             raise Refusal(

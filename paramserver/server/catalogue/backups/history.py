@@ -15,11 +15,11 @@ from paramserver.common.errors import Reason
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue.commands import RestoreHistory
 from paramserver.server.catalogue.rounds.rosters import ROUNDS_KEPT
-from paramserver.server.catalogue.sessions import Answer, refusal
-from paramserver.server.catalogue.state import Model
+from paramserver.server.catalogue.sessions import CommandResult, refusal
+from paramserver.server.catalogue.state import ModelRecord
 
 
-def restore(model: Model, command: RestoreHistory) -> tuple[Model, Answer]:
+def restore(model: ModelRecord, command: RestoreHistory) -> tuple[ModelRecord, CommandResult]:
     """May come twice."""
     rounds, name = command.rounds, model.spec.name
     if rounds and rounds != model.rounds:
@@ -38,7 +38,7 @@ def restore(model: Model, command: RestoreHistory) -> tuple[Model, Answer]:
         if back or not _ascend([(one.epoch, one.version) for one in then]):
             return model, refusal(Reason.INVALID, f"these are no epochs of the versions of {name!r}")
         model = replace(model, published=then)
-    return model, Answer(ok=True)
+    return model, CommandResult(ok=True)
 
 
 def _ascend(numbers: Sequence[Any]) -> bool:

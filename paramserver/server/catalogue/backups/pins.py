@@ -14,15 +14,17 @@ from dataclasses import replace
 from paramserver.common.errors import Reason
 from paramserver.model.spec import STEP_MAX
 from paramserver.server.catalogue.commands import PinAdvanced, PinModel, ReleasePin, TakeCut
-from paramserver.server.catalogue.sessions import Answer, refusal
-from paramserver.server.catalogue.state import Model, ModelId, Pin, PinStage, SessionId
+from paramserver.server.catalogue.sessions import CommandResult, refusal
+from paramserver.server.catalogue.state import ModelId, ModelRecord, PinRecord, PinStage, SessionId
 
 PINS_MAX = 4
 """Models pinned in a cluster at a time, one by one. A cut pins all of them."""
 
 
-def place(model: Model, command: PinModel, session: SessionId, models: Iterable[Model]) -> tuple[Model, Answer]:
-    """`Answer.value` is the pin's number."""
+def place(
+    model: ModelRecord, command: PinModel, session: SessionId, models: Iterable[ModelRecord]
+) -> tuple[ModelRecord, CommandResult]:
+    """`CommandResult.value` is the pin's number."""
     if not model.open:
         return model, refusal(Reason.CONFLICT, f"model {model.spec.name!r} is not open: it has no values yet")
     if command.step >= STEP_MAX:
@@ -34,10 +36,10 @@ def place(model: Model, command: PinModel, session: SessionId, models: Iterable[
     if sum(one.pinned is not None for one in models) >= PINS_MAX:
         return model, refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's limit")
     number = model.pin.number + 1 if model.pin is not None else 1
-    return replace(model, pin=Pin(number, command.step, session)), Answer(ok=True, value=number)
+    return replace(model, pin=PinRecord(number, command.step, session)), CommandResult(ok=True, value=number)
 
 
-def cut(models: Mapping[ModelId, Model], command: TakeCut) -> list[Model] | Answer:
+def cut(models: Mapping[ModelId, ModelRecord], command: TakeCut) -> list[ModelRecord] | CommandResult:
     """All models of the cut, pinned."""
     changed = []
     for wish in command.pins:
@@ -49,11 +51,11 @@ def cut(models: Mapping[ModelId, Model], command: TakeCut) -> list[Model] | Answ
             message = f"version {held.step} of model {model.spec.name!r} is being saved by another client"
             return refusal(Reason.CONFLICT, message, holder=held.session)
         number = model.pin.number + 1 if model.pin is not None else 1
-        changed.append(replace(model, pin=Pin(number, wish.step, command.session)))
+        changed.append(replace(model, pin=PinRecord(number, wish.step, command.session)))
     return changed
 
 
-def advance(model: Model, command: PinAdvanced) -> tuple[Model, Answer]:
+def advance(model: ModelRecord, command: PinAdvanced) -> tuple[ModelRecord, CommandResult]:
     now = model.pinned
     if now is None or now.number != command.number:
         return model, refusal(Reason.STALE_LEASE, f"pin {command.number} has expired")
@@ -66,13 +68,13 @@ def advance(model: Model, command: PinAdvanced) -> tuple[Model, Answer]:
     if not fits:
         return model, refusal(Reason.STALE_LEASE, f"pin {now.number} is {now.stage.name} at step {now.step}")
     step = now.step if command.stage is PinStage.ENDED else command.step
-    return replace(model, pin=replace(now, step=step, stage=command.stage)), Answer(ok=True, value=now.number)
+    return replace(model, pin=replace(now, step=step, stage=command.stage)), CommandResult(ok=True, value=now.number)
 
 
-def release(model: Model, command: ReleasePin, session: SessionId) -> tuple[Model, Answer]:
+def release(model: ModelRecord, command: ReleasePin, session: SessionId) -> tuple[ModelRecord, CommandResult]:
     now = model.pinned
     if now is None or now.number != command.number:
-        return model, Answer(ok=True)  # it is over
+        return model, CommandResult(ok=True)  # it is over
     if now.session != session:
         return model, refusal(Reason.STALE_LEASE, f"pin {now.number} belongs to another session", holder=now.session)
-    return replace(model, pin=replace(now, stage=PinStage.ENDED)), Answer(ok=True)
+    return replace(model, pin=replace(now, stage=PinStage.ENDED)), CommandResult(ok=True)

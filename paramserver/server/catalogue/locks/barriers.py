@@ -13,7 +13,7 @@ from dataclasses import field
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.server.catalogue.locks.interface import WAIT_MS_MAX, LockLeader, Waiting
+from paramserver.server.catalogue.locks.interface import WAIT_MS_MAX, LockLeader, Waiters
 from paramserver.server.catalogue.locks.records import Locks, PassBarrier
 
 WAITING_MAX = 2048
@@ -35,7 +35,7 @@ class Arrival:
 
 
 @dataclass(slots=True)
-class Meeting:
+class BarrierParties:
     """The parties at one barrier, each with its last poll and the time of that poll."""
 
     parties: int
@@ -57,14 +57,14 @@ class Barriers:
         self._leader = leader
         self._state = state
         self._rolls = 0
-        self.meetings: dict[str, Meeting] = {}
-        self.waiting = Waiting()
+        self.meetings: dict[str, BarrierParties] = {}
+        self.waiting = Waiters()
 
     def deposed(self) -> None:
         self.meetings = {}
         self.waiting.wake(everybody=True)
 
-    async def arrive(self, arrival: Arrival, wait_ms: int) -> Meeting | None:
+    async def arrive(self, arrival: Arrival, wait_ms: int) -> BarrierParties | None:
         """Returns None once the barrier has passed, or else who is waiting. Raises `Refusal`."""
         term, name = self._leader.require_leadership().term, arrival.name
         if not self._passed(arrival):
@@ -101,11 +101,11 @@ class Barriers:
         passed = self._state().barriers.get(arrival.name)
         return passed is not None and passed.step >= arrival.step
 
-    def _join(self, arrival: Arrival, term: int) -> Meeting:
+    def _join(self, arrival: Arrival, term: int) -> BarrierParties:
         if (earlier := self.meetings.get(arrival.name)) is not None:
             for done in filter(self._passed, earlier.arrivals):
                 self._leave(done)
-        meeting = self.meetings.get(arrival.name) or Meeting(arrival.parties)
+        meeting = self.meetings.get(arrival.name) or BarrierParties(arrival.parties)
         if meeting.parties != arrival.parties:
             other = meeting.arrivals[0]
             raise _disagreement(arrival, f"{other.client} is waiting at step {other.step} with parties={other.parties}")

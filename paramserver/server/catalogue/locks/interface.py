@@ -8,14 +8,14 @@ from collections.abc import Callable
 from typing import Protocol
 
 from paramserver.server.catalogue.locks.records import LockCommand
-from paramserver.server.catalogue.sessions import Answer
+from paramserver.server.catalogue.sessions import CommandResult
 
 # Long polls at the metadata group's leader. Only the calls whose condition has come true are woken.
 
 WAIT_MS_MAX = 2000
 
 
-class Waiting:
+class Waiters:
     def __init__(self) -> None:
         self._conditions: dict[asyncio.Event, Callable[[], bool]] = {}
 
@@ -47,6 +47,6 @@ class LockLeader(Protocol):
 
     async def confirmed(self) -> None: ...
 
-    async def commit(self, command: LockCommand) -> Answer: ...
+    async def commit(self, command: LockCommand) -> CommandResult: ...
 
     def now_ms(self) -> int: ...

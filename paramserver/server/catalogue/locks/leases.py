@@ -12,8 +12,8 @@ import logging
 from collections.abc import Callable
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.catalogue.locks.interface import LockLeader, Waiting
-from paramserver.server.catalogue.locks.records import Claim, EndClaim, Locks
+from paramserver.server.catalogue.locks.interface import LockLeader, Waiters
+from paramserver.server.catalogue.locks.records import EndClaim, Locks, QueueEntry
 
 log = logging.getLogger(__name__)
 
@@ -25,13 +25,13 @@ class LockLeases:
         self._renewed_ms: dict[int, int] = {}
         """By token."""
         self._ending: set[int] = set()
-        self.waiting = Waiting()
+        self.waiting = Waiters()
 
     def deposed(self) -> None:
         self._renewed_ms, self._ending = {}, set()
         self.waiting.wake(everybody=True)
 
-    async def renew(self, name: str, token: int, secret_digest: bytes, wait_ms: int) -> tuple[Claim, ...]:
+    async def renew(self, name: str, token: int, secret_digest: bytes, wait_ms: int) -> tuple[QueueEntry, ...]:
         """Renew the lease, and wait up to `wait_ms` for the lock. Returns the queue up to and including the claim, or
         nothing if the claim has ended. Raises `Refusal`."""
         await self._leader.confirmed()
@@ -54,7 +54,7 @@ class LockLeases:
         if self._own(name, token, secret_digest) is not None:
             await self._leader.commit(EndClaim(name, token))
 
-    def ends_in_ms(self, claim: Claim) -> int:
+    def ends_in_ms(self, claim: QueueEntry) -> int:
         now_ms = self._leader.now_ms()
         return max(0, self._renewed_ms.get(claim.token, now_ms) + claim.lease_ms - now_ms)
 
@@ -73,7 +73,7 @@ class LockLeases:
                 return  # the next call or the next leader repeats it
             log.info("lock %r: the lease of %s expired, token %d", claim.name, claim.client, claim.token)
 
-    def _own(self, name: str, token: int, secret_digest: bytes) -> Claim | None:
+    def _own(self, name: str, token: int, secret_digest: bytes) -> QueueEntry | None:
         claim = self._state().claim(name, token)
         if claim is not None and not hmac.compare_digest(claim.secret_digest, secret_digest):
             raise Refusal(Reason.WRONG_SECRET, f"token {token} of lock {name!r} belongs to another client")

@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.server.catalogue.sessions import Answer, Session, refusal
+from paramserver.server.catalogue.sessions import CommandResult, SessionRecord, refusal
 
 CLAIMS_MAX = 2048
 """Holders and waiters of all locks together."""
@@ -24,7 +24,7 @@ RECORD_BYTES = 512
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class QueueEntry:
     """A place in a lock's queue. It carries its client's name and secret, so it does not depend on the session."""
 
     name: str
@@ -74,32 +74,32 @@ class Locks:
     """`last_token` is 0 until the cluster first uses a lock or barrier. `barriers`: least recently passed first."""
 
     last_token: int = 0
-    queues: Mapping[str, tuple[Claim, ...]] = field(default_factory=dict)
+    queues: Mapping[str, tuple[QueueEntry, ...]] = field(default_factory=dict)
     barriers: Mapping[str, PassBarrier] = field(default_factory=dict)
 
-    def claims(self) -> Iterator[Claim]:
+    def claims(self) -> Iterator[QueueEntry]:
         return (claim for queue in self.queues.values() for claim in queue)
 
-    def claim(self, name: str, token: int) -> Claim | None:
+    def claim(self, name: str, token: int) -> QueueEntry | None:
         return next((one for one in self.queues.get(name, ()) if one.token == token), None)
 
-    def holder(self, name: str) -> Claim | None:
+    def holder(self, name: str) -> QueueEntry | None:
         return next(iter(self.queues.get(name, ())), None)
 
     def size_bytes(self) -> int:
         return RECORD_BYTES * (sum(map(len, self.queues.values())) + len(self.barriers))
 
 
-def acquire(locks: Locks, command: AcquireLock, session: Session) -> tuple[Locks, Answer]:
+def acquire(locks: Locks, command: AcquireLock, session: SessionRecord) -> tuple[Locks, CommandResult]:
     """The answer's value is the token, or 0 if the lock is not free and the client does not wait."""
     queue = locks.queues.get(command.name, ())
     if queue and command.if_free:
-        return locks, Answer(ok=True)
+        return locks, CommandResult(ok=True)
     if sum(map(len, locks.queues.values())) >= CLAIMS_MAX:
         return locks, refusal(Reason.TOO_LARGE, f"the cluster has {CLAIMS_MAX} lock holders and waiters, its limit")
-    claim = Claim(command.name, locks.last_token + 1, command.lease_ms, session.name, session.secret_digest)
+    claim = QueueEntry(command.name, locks.last_token + 1, command.lease_ms, session.name, session.secret_digest)
     queues = {**locks.queues, command.name: (*queue, claim)}
-    return replace(locks, last_token=claim.token, queues=queues), Answer(ok=True, value=claim.token)
+    return replace(locks, last_token=claim.token, queues=queues), CommandResult(ok=True, value=claim.token)
 
 
 def change(locks: Locks, command: LockCommand) -> Locks:

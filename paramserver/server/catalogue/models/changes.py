@@ -12,29 +12,29 @@ from typing import Protocol
 from paramserver.common.errors import Reason, Refusal, refuse_problems
 from paramserver.model.spec import STEP_MAX, Mode, rate_problems
 from paramserver.numerics.types import float32
-from paramserver.server.catalogue.backups.cuts import Cut
+from paramserver.server.catalogue.backups.cuts import CutRecord
 from paramserver.server.catalogue.commands import ChangeRate, PinModel, ReleasePin
 from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
-from paramserver.server.catalogue.sessions import Caller
-from paramserver.server.catalogue.state import Model, ModelId, Pin, PinStage, RateChange, RateStage
+from paramserver.server.catalogue.sessions import SessionProof
+from paramserver.server.catalogue.state import ModelId, ModelRecord, PinRecord, PinStage, RateChange, RateStage
 from paramserver.server.shard.commands import HoldShard
 from paramserver.server.shard.results import RejectReason
 
 
 class ChangesHost(ClientRequests, Protocol):
-    async def cut(self, caller: Caller, only: ModelId | None = None) -> Cut: ...
+    async def cut(self, caller: SessionProof, only: ModelId | None = None) -> CutRecord: ...
 
 
-class Changes:
+class ModelChanges:
     """All methods raise `Refusal`."""
 
     def __init__(self, leader: ChangesHost) -> None:
         self._leader = leader
 
     async def set_learning_rate(
-        self, caller: Caller, model: ModelId, generation: int, learning_rate: float, from_step: int | None
+        self, caller: SessionProof, model: ModelId, generation: int, learning_rate: float, from_step: int | None
     ) -> int:
         """Change the rate in all blocks at one step. Returns that step once every data group of the model has the
         change; it is later than `from_step` if training has passed that meanwhile."""
@@ -58,13 +58,13 @@ class Changes:
         change = ChangeRate(model, generation, float32(learning_rate), from_step or 0)
         number = (await self._leader.commit_for(caller, change)).value
 
-        def made(now: Model) -> RateChange | None:
+        def made(now: ModelRecord) -> RateChange | None:
             change = now.rate_number(number)
             return change if change is not None and change.stage is RateStage.DONE else None
 
         return (await reconciler.until(model, made)).step
 
-    async def pin(self, caller: Caller, model: ModelId, generation: int, step: int | None) -> Pin:
+    async def pin(self, caller: SessionProof, model: ModelId, generation: int, step: int | None) -> PinRecord:
         """Have every data group keep one version of all blocks. Returns the pin once all groups have it. Its step is
         later than `step` if training has passed that meanwhile; without `step` it is the first possible one."""
         reconciler = self._leader.require_leadership().reconciler
@@ -82,14 +82,14 @@ class Changes:
         number = (await self._leader.commit_for(caller, PinModel(model, generation, step or 0))).value
         self._leader.renewed(LeaseKey(model, 0, number, pin=True))
 
-        def placed(now: Model) -> Pin | None:
+        def placed(now: ModelRecord) -> PinRecord | None:
             if now.pin is None or now.pin.number != number or now.pin.stage is PinStage.ENDED:
                 raise Refusal(Reason.CONFLICT, f"pin {number} expired before all groups had set it", hint="try again")
             return now.pin if now.pin.stage is PinStage.PLACED else None
 
         return await reconciler.until(model, placed)
 
-    async def _pin_at_one_moment(self, caller: Caller, model: Model, step: int | None) -> Pin:
+    async def _pin_at_one_moment(self, caller: SessionProof, model: ModelRecord, step: int | None) -> PinRecord:
         """The blocks of an asynchronous model share no version, so its groups pause for the pin (Y4 one-moment)."""
         if step is not None:
             raise no_common_step(model, "step", "the model is then saved as it is now")
@@ -98,12 +98,12 @@ class Changes:
             raise Refusal(Reason.NOT_FOUND, f"model {model.spec.name!r} was deleted meanwhile", field="model")
         return found.pin
 
-    async def release_pin(self, caller: Caller, model: ModelId, generation: int, number: int) -> None:
+    async def release_pin(self, caller: SessionProof, model: ModelId, generation: int, number: int) -> None:
         self._leader.require_leadership()
         await self._leader.commit_for(caller, ReleasePin(model, generation, number))
 
     async def _first_step(
-        self, reconciler: ShardReconciler, model: Model, from_step: int | None, *, field: str, soon: int
+        self, reconciler: ShardReconciler, model: ModelRecord, from_step: int | None, *, field: str, soon: int
     ) -> int:
         """The first step to try. `soon`: without `from_step`, so many steps after the earliest possible one."""
         question = HoldShard(model=model.model, generation=model.generation, number=0, step=0, check_only=True)
@@ -133,7 +133,7 @@ class Changes:
         return from_step
 
 
-def no_common_step(model: Model, field: str, otherwise: str) -> Refusal:
+def no_common_step(model: ModelRecord, field: str, otherwise: str) -> Refusal:
     return Refusal(
         Reason.INVALID,
         f"{field}: model {model.spec.name!r} is asynchronous, so each rank is at a step of its own",
@@ -142,7 +142,7 @@ def no_common_step(model: Model, field: str, otherwise: str) -> Refusal:
     )
 
 
-def other_generation(model: Model, generation: int) -> Refusal:
+def other_generation(model: ModelRecord, generation: int) -> Refusal:
     return Refusal(
         Reason.CONFLICT,
         f"model {model.spec.name!r} has generation {model.generation}, not {generation}",

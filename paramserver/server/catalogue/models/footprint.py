@@ -15,7 +15,7 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.types import FLOAT
-from paramserver.server.catalogue.state import Model, ModelId, Shard
+from paramserver.server.catalogue.state import ModelId, ModelRecord, ShardRecord
 
 PROCESS_BYTES = 150 * 10**6
 """The memory of a server without models."""
@@ -38,7 +38,7 @@ def dense_copies(spec: ModelSpec) -> int:
     return WORKING_COPIES + max(len(optimizer.slots) for optimizer in (spec.optimizer, *spec.param_groups))
 
 
-def footprint(spec: ModelSpec, shards: tuple[Shard, ...]) -> Footprint:
+def footprint(spec: ModelSpec, shards: tuple[ShardRecord, ...]) -> Footprint:
     layout, found = Layout(spec), Footprint(Counter(), Counter())
     for part, shard in enumerate(shards):
         found.dense[shard.group] = layout.elements_in(shard.numbers) * FLOAT.itemsize * dense_copies(spec)
@@ -52,7 +52,7 @@ class Footprints:
     def __init__(self) -> None:
         self._known: dict[ModelId, tuple[ModelSpec, Footprint]] = {}
 
-    def total(self, models: Iterable[Model], *, replaced: ModelId = 0) -> Counter[GroupId]:
+    def total(self, models: Iterable[ModelRecord], *, replaced: ModelId = 0) -> Counter[GroupId]:
         """The bytes of one replica of each group. The tables of model `replaced` are left out."""
         known, self._known = self._known, {}
         total: Counter[GroupId] = Counter()

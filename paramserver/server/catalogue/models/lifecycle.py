@@ -33,17 +33,17 @@ from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.footprint import Footprints, check_memory, footprint
 from paramserver.server.catalogue.models.mismatch import mismatch
-from paramserver.server.catalogue.models.sharding import Rule
+from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.models.table import load_problems
 from paramserver.server.catalogue.models.table_shifts import even_shifts, with_shifts
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.planning import hosted
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
-from paramserver.server.catalogue.sessions import Answer, Caller, NotApplied
-from paramserver.server.catalogue.state import Model, ModelId, SessionId, Shard
+from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof
+from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId, ShardRecord
 from paramserver.server.known_answers import DISCARD, PARTS, REVISED_TABLES, SHIFTED_TABLES, STRIPES, needed
-from paramserver.server.shard.commands import Loaded, OpenShard, ReviseTables
+from paramserver.server.shard.commands import CheckpointOrigin, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
 """When to ask again for a model whose name is being loaded."""
@@ -68,7 +68,7 @@ class MemoryAdmission:
         self._last: tuple[int, int, Survey] | None = None
         """The version of the directory, the time, and the last survey."""
 
-    async def check(self, spec: ModelSpec, shards: tuple[Shard, ...], *, grows: bool = False) -> None:
+    async def check(self, spec: ModelSpec, shards: tuple[ShardRecord, ...], *, grows: bool = False) -> None:
         """Raises `Refusal`. A model of the same name stays in memory until the new one is open, unless it `grows`."""
         new, machine = footprint(spec, shards), self._machine
 
@@ -114,7 +114,7 @@ class LifecycleHost(ClientRequests, Protocol):
 
     def held(self, model: ModelId) -> bytes: ...
 
-    async def commit(self, command: Command) -> Answer: ...
+    async def commit(self, command: Command) -> CommandResult: ...
 
     async def survey(self) -> Survey: ...
 
@@ -134,8 +134,8 @@ class Lifecycle:
         self._memory = MemoryAdmission(machine, leader.survey, leader.now_ms)
 
     async def create_model(
-        self, caller: Caller, spec: ModelSpec, *, stripes: bool = False, shifts: bool = False
-    ) -> Model:
+        self, caller: SessionProof, spec: ModelSpec, *, stripes: bool = False, shifts: bool = False
+    ) -> ModelRecord:
         """The model, complete in all its groups (M2 created-everywhere). `stripes`: the client can use a striped
         model. `shifts`: it can use shifted tables."""
         reconciler = self._leader.require_leadership().reconciler
@@ -174,8 +174,14 @@ class Lifecycle:
         return model
 
     async def load_model(
-        self, caller: Caller, spec: ModelSpec, loaded: Loaded, *, stripes: bool = False, shifts: bool = False
-    ) -> Model:
+        self,
+        caller: SessionProof,
+        spec: ModelSpec,
+        loaded: CheckpointOrigin,
+        *,
+        stripes: bool = False,
+        shifts: bool = False,
+    ) -> ModelRecord:
         """A new generation of the model of that name, or its first, complete in all its groups: its initialization
         lease is the caller's, and it takes the name when it is opened."""
         reconciler = self._leader.require_leadership().reconciler
@@ -205,7 +211,7 @@ class Lifecycle:
 
     async def delete_model(
         self,
-        caller: Caller,
+        caller: SessionProof,
         model: ModelId,
         generation: int,
         *,
@@ -235,7 +241,7 @@ class Lifecycle:
             ) from None
         await reconciler.until_gone(model)
 
-    async def _grow_existing(self, caller: Caller, spec: ModelSpec) -> ModelSpec:
+    async def _grow_existing(self, caller: SessionProof, spec: ModelSpec) -> ModelSpec:
         """If an open model of that name differs only in its row limits, raise those that are lower than in `spec`, and
         return that model's spec. Otherwise return `spec`."""
         found = self._machine.named(spec.name) if spec.tables else None
@@ -262,11 +268,15 @@ class Lifecycle:
             return with_shifts(spec, even_shifts(spec, len(self._machine.groups) - 1))
         return with_shifts(spec, [0] * len(spec.tables))
 
-    def _rule(self, spec: ModelSpec, *, stripes: bool) -> Rule:
+    def _rule(self, spec: ModelSpec, *, stripes: bool) -> ShardingRule:
         """Stripes help only where gradients arrive during a backward pass. Results do not depend on them, so a cluster
         with older nodes creates contiguous shards instead of rejecting the model."""
         in_steps = spec.mode not in (Mode.ROUNDS, Mode.PUBLISHED)
-        return Rule.STRIPES if stripes and in_steps and not self._leader.lacking(STRIPES) else Rule.BY_BYTES
+        return (
+            ShardingRule.STRIPES
+            if stripes and in_steps and not self._leader.lacking(STRIPES)
+            else ShardingRule.BY_BYTES
+        )
 
     def _check_all_nodes_know(self, spec: ModelSpec) -> None:
         """While servers are upgraded one by one, an older one could not read the command that creates this model: its
@@ -284,7 +294,7 @@ class Lifecycle:
     async def _check_memory(self, spec: ModelSpec, *, stripes: bool) -> None:
         await self._memory.check(spec, self._machine.shards_for(spec, self._rule(spec, stripes=stripes)))
 
-    async def _commit_spec(self, caller: Caller, command: CreateModel | LoadModel) -> Answer:
+    async def _commit_spec(self, caller: SessionProof, command: CreateModel | LoadModel) -> CommandResult:
         try:
             return await self._leader.commit_for(caller, command)
         except NotApplied as refused:
@@ -293,7 +303,7 @@ class Lifecycle:
                 raise
             raise mismatch(there.spec, command.spec) from None
 
-    async def _complete(self, reconciler: ShardReconciler, model: ModelId) -> Model:
+    async def _complete(self, reconciler: ShardReconciler, model: ModelId) -> ModelRecord:
         """M2 created-everywhere."""
         found = self._machine.models.get(model)
         if found is None or not found.complete:
@@ -301,7 +311,7 @@ class Lifecycle:
             await reconciler.everywhere(model, lambda group: group.created if version else group.view >= 1)
         return self._leader.describe(model=model)
 
-    def _loaded_by_another(self, name: str, answer: Answer) -> Refusal:
+    def _loaded_by_another(self, name: str, answer: CommandResult) -> Refusal:
         key = LeaseKey(answer.value, 0, 1, initialization=True)
         ends_ms = self._leader.lease_ends_in_ms(key)
         holder = self._leader.holder(answer.holder)
@@ -313,7 +323,7 @@ class Lifecycle:
             hint="wait for the load to finish or its lease to end, then load again",
         )
 
-    async def claim_initialization(self, caller: Caller, model: ModelId, generation: int) -> InitializationClaim:
+    async def claim_initialization(self, caller: SessionProof, model: ModelId, generation: int) -> InitializationClaim:
         self._leader.require_leadership()
         try:
             answer = await self._leader.commit_for(caller, ClaimInitialization(model, generation))
@@ -332,7 +342,7 @@ class Lifecycle:
         self._leader.renewed(LeaseKey(model, 0, answer.value, initialization=True))
         return InitializationClaim(granted=True, epoch=answer.value)
 
-    async def open_model(self, caller: Caller, model: ModelId, generation: int, epoch: int) -> Model:
+    async def open_model(self, caller: SessionProof, model: ModelId, generation: int, epoch: int) -> ModelRecord:
         """Opens a model whose blocks all hold values of `epoch`, and returns when every data group has opened."""
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
@@ -343,7 +353,7 @@ class Lifecycle:
         await reconciler.everywhere(model, lambda group: group.opened)
         return self._leader.describe(model=model)
 
-    async def publish(self, caller: Caller, command: PublishVersion) -> Model:
+    async def publish(self, caller: SessionProof, command: PublishVersion) -> ModelRecord:
         """Make complete weights, or a complete delta, the newest version of a published model, and return that model.
         The data groups are ready to give them to readers before anybody is told of them (P1 whole-versions)."""
         reconciler = self._leader.require_leadership().reconciler
@@ -369,7 +379,7 @@ class Lifecycle:
         await self._leader.commit_for(caller, told)
         return self._leader.describe(model=command.model)
 
-    async def roll_back(self, caller: Caller, command: RollBack) -> Model:
+    async def roll_back(self, caller: SessionProof, command: RollBack) -> ModelRecord:
         self._leader.require_leadership()
         if command.discard and (nodes := ", ".join(f"node {node}" for node in self._leader.lacking(DISCARD))):
             raise Refusal(
@@ -382,7 +392,7 @@ class Lifecycle:
         return self._leader.describe(model=command.model)
 
     @staticmethod
-    def _check_initialization_lease(model: Model, caller: Caller, epoch: int) -> None:
+    def _check_initialization_lease(model: ModelRecord, caller: SessionProof, epoch: int) -> None:
         """Raise `Refusal` where apply would, but say which of the two reasons it is. The message that apply gives is
         replicated state and cannot be improved."""
         lease = model.initialization
@@ -395,7 +405,7 @@ class Lifecycle:
         raise Refusal(Reason.STALE_LEASE, message, epoch=lease.epoch, hint="claim it again, and send the values again")
 
     async def _refuse_incomplete(
-        self, reconciler: ShardReconciler, model: Model, epoch: int, *, opens: bool = False
+        self, reconciler: ShardReconciler, model: ModelRecord, epoch: int, *, opens: bool = False
     ) -> None:
         """Ask every group before group 0 decides: once it has, there is no way back. `opens`: they open it at once,
         which does no harm where nobody reads it before that decision."""

@@ -12,16 +12,16 @@ from dataclasses import replace
 from paramserver.common.errors import Reason
 from paramserver.model.spec import STEP_MAX, rate_problems
 from paramserver.server.catalogue.commands import ChangeRate, RateAdvanced
-from paramserver.server.catalogue.sessions import Answer, refusal
-from paramserver.server.catalogue.state import Model, RateChange, RateStage
+from paramserver.server.catalogue.sessions import CommandResult, refusal
+from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 
 RATES_KEPT = 1024
 """Changes remembered for each model: for the clients that asked for them, for checkpoints and for people. More than may
 lie ahead in a data group."""
 
 
-def change(model: Model, command: ChangeRate) -> tuple[Model, Answer]:
-    """`Answer.value` is the change's number."""
+def change(model: ModelRecord, command: ChangeRate) -> tuple[ModelRecord, CommandResult]:
+    """`CommandResult.value` is the change's number."""
     problems = rate_problems("learning_rate", command.learning_rate)
     if problems or command.step >= STEP_MAX:  # checked before it was proposed; here against a proposer that did not
         text = "; ".join(map(str, problems)) or f"step {command.step} is beyond any"
@@ -31,10 +31,10 @@ def change(model: Model, command: ChangeRate) -> tuple[Model, Answer]:
         return model, refusal(Reason.CONFLICT, f"change {under_way.number} of the learning rate is under way")
     number = model.rates[-1].number + 1 if model.rates else 1
     wanted = RateChange(number, command.step, command.learning_rate)
-    return replace(model, rates=(*model.rates, wanted)[-RATES_KEPT:]), Answer(ok=True, value=number)
+    return replace(model, rates=(*model.rates, wanted)[-RATES_KEPT:]), CommandResult(ok=True, value=number)
 
 
-def advance(model: Model, command: RateAdvanced) -> tuple[Model, Answer]:
+def advance(model: ModelRecord, command: RateAdvanced) -> tuple[ModelRecord, CommandResult]:
     now = model.rate_under_way
     if now is None or now.number != command.number:
         return model, refusal(Reason.STALE_EPOCH, f"change {command.number} of the learning rate is not under way")
@@ -47,4 +47,4 @@ def advance(model: Model, command: RateAdvanced) -> tuple[Model, Answer]:
         message = f"change {now.number} is {now.stage.name} at step {now.step}"
         return model, refusal(Reason.STALE_EPOCH, message)
     moved = replace(now, step=command.step, stage=command.stage)
-    return replace(model, rates=(*model.rates[:-1], moved)), Answer(ok=True, value=moved.number)
+    return replace(model, rates=(*model.rates[:-1], moved)), CommandResult(ok=True, value=moved.number)

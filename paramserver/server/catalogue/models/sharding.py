@@ -13,10 +13,10 @@ from enum import IntEnum
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
-from paramserver.server.catalogue.state import Model, ModelId, Shard
+from paramserver.server.catalogue.state import ModelId, ModelRecord, ShardRecord
 
 
-class Rule(IntEnum):
+class ShardingRule(IntEnum):
     """How shards are assigned, as the command that creates a model says."""
 
     EVEN = 0
@@ -28,7 +28,7 @@ class Rule(IntEnum):
     at most one block per group is placed as by BY_BYTES."""
 
 
-def place(rule: Rule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:
+def place(rule: ShardingRule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
     """The shards of a new model over the groups in `held`, which hold so many bytes of weights. A model with tables
     has a shard in every group, and the position of a shard is the number of its part of the tables."""
     shards = _of_blocks(rule, spec, model, held) if spec.tensors else ()
@@ -36,20 +36,22 @@ def place(rule: Rule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, in
         return shards
     groups, used, end = tuple(held), {shard.group for shard in shards}, Layout(spec).blocks
     rotated = (groups[(i + model - 1) % len(groups)] for i in range(len(groups)))
-    return (*shards, *(Shard(group, end, 0) for group in rotated if group not in used))
+    return (*shards, *(ShardRecord(group, end, 0) for group in rotated if group not in used))
 
 
-def _of_blocks(rule: Rule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:
+def _of_blocks(
+    rule: ShardingRule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]
+) -> tuple[ShardRecord, ...]:
     match rule:
-        case Rule.EVEN:
+        case ShardingRule.EVEN:
             return _even(spec, model, tuple(held))
-        case Rule.BY_BYTES:
+        case ShardingRule.BY_BYTES:
             return _by_bytes(spec, model, held)
-        case Rule.STRIPES:
+        case ShardingRule.STRIPES:
             return _stripes(spec, model, held) if Layout(spec).blocks > len(held) else _by_bytes(spec, model, held)
 
 
-def loads(groups: Iterable[GroupId], models: Iterable[Model]) -> dict[GroupId, int]:
+def loads(groups: Iterable[GroupId], models: Iterable[ModelRecord]) -> dict[GroupId, int]:
     """Bytes of weights in each group. A step pushes, logs and pulls as many."""
     held = dict.fromkeys(groups, 0)
     for model in models:
@@ -57,37 +59,39 @@ def loads(groups: Iterable[GroupId], models: Iterable[Model]) -> dict[GroupId, i
     return held
 
 
-def add(held: dict[GroupId, int], model: Model, *, sign: int = 1) -> None:
+def add(held: dict[GroupId, int], model: ModelRecord, *, sign: int = 1) -> None:
     """Add the model's bytes to `held`. `sign` -1: take them off."""
     layout = Layout(model.spec)
     for shard in model.shards:
         held[shard.group] = held.get(shard.group, 0) + sign * shard_bytes(layout, shard)
 
 
-def shard_bytes(layout: Layout, shard: Shard) -> int:
+def shard_bytes(layout: Layout, shard: ShardRecord) -> int:
     """Of its weights, as fp32."""
     return 4 * layout.elements_in(shard.numbers)
 
 
-def _even(spec: ModelSpec, model: ModelId, groups: tuple[GroupId, ...]) -> tuple[Shard, ...]:
+def _even(spec: ModelSpec, model: ModelId, groups: tuple[GroupId, ...]) -> tuple[ShardRecord, ...]:
     """Rotated by the model's id, so that many small models don't all lie in the first group."""
     blocks = Layout(spec).blocks
     used = min(len(groups), blocks)
     bounds = [blocks * i // used for i in range(used + 1)]
     return tuple(
-        Shard(groups[(i + model - 1) % len(groups)], bounds[i], bounds[i + 1] - bounds[i]) for i in range(used)
+        ShardRecord(groups[(i + model - 1) % len(groups)], bounds[i], bounds[i + 1] - bounds[i]) for i in range(used)
     )
 
 
-def _stripes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:
+def _stripes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
     """The first stripes may have one block more, so they go to the groups with the fewest bytes."""
     blocks, groups = Layout(spec).blocks, tuple(held)
     stride = len(groups)
     ordered = sorted((groups[(i + model - 1) % stride] for i in range(stride)), key=held.__getitem__)
-    return tuple(Shard(group, first, len(range(first, blocks, stride)), stride) for first, group in enumerate(ordered))
+    return tuple(
+        ShardRecord(group, first, len(range(first, blocks, stride)), stride) for first, group in enumerate(ordered)
+    )
 
 
-def _by_bytes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[Shard, ...]:
+def _by_bytes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
     layout, groups = Layout(spec), tuple(held)
     size = layout.block_bytes(0)
     # Equally loaded groups take turns in going first.
@@ -95,11 +99,11 @@ def _by_bytes(spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> t
     counts = _fill([held[group] for group in ordered], layout.blocks, size)
     after = {group: held[group] + count * size for group, count in zip(ordered, counts, strict=True)}
     taking = [(group, count) for group, count in zip(ordered, counts, strict=True) if count]
-    shards: list[Shard] = []
+    shards: list[ShardRecord] = []
     first = 0
     # The last block may be short, so it goes to the group with the most bytes.
     for group, count in sorted(taking, key=lambda one: after[one[0]]):
-        shards.append(Shard(group, first, count))
+        shards.append(ShardRecord(group, first, count))
         first += count
     return tuple(shards)
 

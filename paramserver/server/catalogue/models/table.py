@@ -21,34 +21,34 @@ from paramserver.model.versions import SEPARATOR
 from paramserver.server.catalogue.commands import CreateModel, DeleteModel, LoadModel
 from paramserver.server.catalogue.models import sharding
 from paramserver.server.catalogue.models.rates import RATES_KEPT
-from paramserver.server.catalogue.sessions import Answer, refusal
+from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import (
     FIRST_GENERATION,
     FIRST_PLACEMENT_EPOCH,
     FIRST_VIEW,
+    DeletedModel,
     InitializationLease,
     Lease,
-    Leaving,
-    Model,
     ModelId,
+    ModelRecord,
     RateChange,
     RateStage,
     SessionId,
 )
-from paramserver.server.shard.commands import Loaded
-from paramserver.wire.protos import View
+from paramserver.server.shard.commands import CheckpointOrigin
+from paramserver.wire.protos import RankView
 
 
-def named(models: Iterable[Model], name: str) -> Model | None:
+def named(models: Iterable[ModelRecord], name: str) -> ModelRecord | None:
     return next((model for model in models if model.spec.name == name and not model.loading), None)
 
 
-def being_loaded(models: Iterable[Model], name: str) -> Model | None:
+def being_loaded(models: Iterable[ModelRecord], name: str) -> ModelRecord | None:
     """The model that is being loaded, and takes that name when it is opened."""
     return next((model for model in models if model.spec.name == name and model.loading), None)
 
 
-def known_as(models: Iterable[Model], name: str) -> str:
+def known_as(models: Iterable[ModelRecord], name: str) -> str:
     """How a request's model is called here. Not for use in apply: there names are compared letter by letter, as servers
     of all versions do, so a cluster may hold names that were not composed."""
     if name.isascii():
@@ -66,17 +66,17 @@ def known_as(models: Iterable[Model], name: str) -> str:
 
 def new(
     model: ModelId, command: CreateModel | LoadModel, held: Mapping[GroupId, int], *, generation: int = FIRST_GENERATION
-) -> Model:
+) -> ModelRecord:
     spec = command.spec
     loaded = command.loaded if isinstance(command, LoadModel) else None
     rates = loaded.rates if loaded is not None else ()
-    return Model(
+    return ModelRecord(
         model=model,
         generation=generation,
         spec=spec,
         shards=sharding.place(command.rule, spec, model, held),
         placement_epoch=FIRST_PLACEMENT_EPOCH,
-        view=View(FIRST_VIEW, 0, (0,) * spec.ranks),
+        view=RankView(FIRST_VIEW, 0, (0,) * spec.ranks),
         leases=(Lease(),) * spec.ranks,
         rates=tuple(RateChange(at + 1, step, rate, RateStage.DONE) for at, (step, rate) in enumerate(rates)),
         loaded=loaded,
@@ -84,12 +84,12 @@ def new(
 
 
 def load(
-    models: Mapping[ModelId, Model],
+    models: Mapping[ModelId, ModelRecord],
     model: ModelId,
     command: LoadModel,
     session: SessionId,
     held: Mapping[GroupId, int],
-) -> Model | Answer:
+) -> ModelRecord | CommandResult:
     """The model to fill. The session holds its initialization lease from the start."""
     problems = load_problems(command.loaded)
     if problems:  # checked before it was proposed; here against a proposer that did not
@@ -107,7 +107,7 @@ def load(
     return replace(made, initialization=InitializationLease(epoch=1, session=session))
 
 
-def load_problems(loaded: Loaded) -> str:
+def load_problems(loaded: CheckpointOrigin) -> str:
     """Why it cannot be loaded; empty if it can."""
     steps = [loaded.step, *(step for step, _ in loaded.rates)]
     if any(not 0 <= step < STEP_MAX for step in steps):
@@ -119,7 +119,7 @@ def load_problems(loaded: Loaded) -> str:
     return "; ".join(str(problem) for _, rate in loaded.rates for problem in rate_problems("learning_rate", rate))
 
 
-def replaced(models: Mapping[ModelId, Model], opened: Model) -> Model | Answer | None:
+def replaced(models: Mapping[ModelId, ModelRecord], opened: ModelRecord) -> ModelRecord | CommandResult | None:
     """The generation whose name `opened` takes over; None if there is none."""
     if not opened.loading:
         return None
@@ -130,7 +130,7 @@ def replaced(models: Mapping[ModelId, Model], opened: Model) -> Model | Answer |
     return before
 
 
-def delete(model: Model, command: DeleteModel, session: SessionId) -> Answer:
+def delete(model: ModelRecord, command: DeleteModel, session: SessionId) -> CommandResult:
     if command.loading and not model.loading:
         return refusal(Reason.ALREADY_OPEN, f"model {model.spec.name!r} is open: the load is over")
     if model.loading and (not command.loading or model.initialization.session != session):
@@ -143,8 +143,8 @@ def delete(model: Model, command: DeleteModel, session: SessionId) -> Answer:
         ranks = ", ".join(map(str, held))
         message = f"rank{'s' * several} {ranks} of model {model.spec.name!r} {'are' if several else 'is'} held"
         return refusal(Reason.CONFLICT, message, holder=model.leases[held[0]].session)
-    return Answer(ok=True)
+    return CommandResult(ok=True)
 
 
-def leaving(model: Model) -> Leaving:
-    return Leaving(model.model, model.generation, frozenset(model.groups))
+def leaving(model: ModelRecord) -> DeletedModel:
+    return DeletedModel(model.model, model.generation, frozenset(model.groups))

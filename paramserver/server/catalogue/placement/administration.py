@@ -22,12 +22,12 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.footprint import Footprints
 from paramserver.server.catalogue.placement import draining, planning, rebalancing
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement.planning import Plan, Regroup, Transfer
+from paramserver.server.catalogue.placement.planning import LeaderTransfer, PlacementPlan, Regroup
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftover, Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
-from paramserver.server.catalogue.sessions import Answer
-from paramserver.server.catalogue.state import Node
+from paramserver.server.catalogue.sessions import CommandResult
+from paramserver.server.catalogue.state import NodeRecord
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ class Administration:
     async def survey(self) -> Survey:
         return await self._node_client.survey(self._machine.nodes.values(), self._machine.groups)
 
-    async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> Plan:
+    async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> PlacementPlan:
         """The steps that the request takes now. Raises `Refusal` where it cannot be done."""
         newcomer = await self._newcomer(request)
         before = self._machine.placement
@@ -121,7 +121,7 @@ class Administration:
             case RemoveNode(node):
                 return planning.remove(placement, survey, node)
             case ReplaceNode(node, by, address):
-                new = Node(by, address, newcomer.node_uuid) if newcomer is not None else self._node(by)
+                new = NodeRecord(by, address, newcomer.node_uuid) if newcomer is not None else self._node(by)
                 return planning.replace_node(placement, survey, node, new)
             case DrainNode(node, undo=True):
                 return planning.undo_drain(placement, survey, node)
@@ -136,7 +136,7 @@ class Administration:
             case TransferTo(group, to_node):
                 return planning.transfer(placement, survey, group, to_node)
 
-    async def carry_out(self, plan: Plan, commit: Callable[[Reshape], Awaitable[Answer]]) -> list[int]:
+    async def carry_out(self, plan: PlacementPlan, commit: Callable[[Reshape], Awaitable[CommandResult]]) -> list[int]:
         """Record the plan and hand leaderships over. Returns the numbers of the moves begun; they go on by
         themselves."""
         moves: list[int] = []
@@ -159,7 +159,7 @@ class Administration:
 
     # --- parts
 
-    async def _transfer(self, transfer: Transfer) -> None:
+    async def _transfer(self, transfer: LeaderTransfer) -> None:
         observed = await self._node_client.look(transfer.group)
         if observed.leader != transfer.to:
             await self._node_client.transfer(observed, transfer.to)
@@ -212,7 +212,7 @@ class Administration:
             raise invalid("node", f"{found.node}, the node that responds at {address}", node)
         return found
 
-    def _node(self, number: NodeId) -> Node:
+    def _node(self, number: NodeId) -> NodeRecord:
         node = self._machine.nodes.get(number)
         if node is None:
             raise Refusal(

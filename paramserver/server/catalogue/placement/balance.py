@@ -29,7 +29,7 @@ Layout: TypeAlias = Mapping[GroupId, Voters]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Host:
+class NodeCapacity:
     """A node. `room`: the bytes of state that it can hold. `leaving`: it must end up empty. `leads`: it may lead."""
 
     zone: str = ""
@@ -40,7 +40,7 @@ class Host:
 
 
 def rounds(
-    hosts: Mapping[NodeId, Host], layout: Layout, sizes: Mapping[GroupId, int], *, drain_only: bool = False
+    hosts: Mapping[NodeId, NodeCapacity], layout: Layout, sizes: Mapping[GroupId, int], *, drain_only: bool = False
 ) -> list[Layout]:
     """The groups that each round changes, with their new voters. `sizes`: the bytes of one replica of each group."""
     found: list[Layout] = []
@@ -53,7 +53,7 @@ def rounds(
 class Balance:
     """The loads of the nodes while one round is planned."""
 
-    def __init__(self, hosts: Mapping[NodeId, Host], layout: Layout, sizes: Mapping[GroupId, int]) -> None:
+    def __init__(self, hosts: Mapping[NodeId, NodeCapacity], layout: Layout, sizes: Mapping[GroupId, int]) -> None:
         self._hosts = hosts
         self._layout = layout
         self._sizes = {group: sizes.get(group, 0) for group in layout}

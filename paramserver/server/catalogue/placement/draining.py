@@ -10,12 +10,12 @@ from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 from paramserver.server.catalogue.placement import planning
 from paramserver.server.catalogue.placement.balance import Balance
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey
-from paramserver.server.catalogue.placement.planning import Plan, nodes_of, standing
+from paramserver.server.catalogue.placement.planning import PlacementPlan, nodes_of, standing
 from paramserver.server.catalogue.placement.records import Placement, Reshape
 from paramserver.server.catalogue.state import NodeState
 
 
-def drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
+def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
     """A place for every replica of the node. Raises `Refusal` if there are too few nodes or too little memory."""
     node = planning.known_node(placement, number)
     planning.nothing_arrives(placement, number)
@@ -51,11 +51,11 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
     drained = replace(node, state=NodeState.DRAINING)
     nodes = (drained,) if drained != node else ()
     if not moves and not nodes and not regroups:
-        return Plan(steps=(*steps, f"nothing more: node {number} is draining and holds no other replica"))
+        return PlacementPlan(steps=(*steps, f"nothing more: node {number} is draining and holds no other replica"))
     if not moves and not regroups:
         steps.append(f"record that node {number} receives no replicas; it holds none")
     reshape = Reshape(f"drain node {number}", nodes, tuple(moves))
-    return Plan(reshape, (), tuple(steps), tuple(arithmetic), tuple(regroups))
+    return PlacementPlan(reshape, (), tuple(steps), tuple(arithmetic), tuple(regroups))
 
 
 def _too_few_nodes(

@@ -15,14 +15,14 @@ from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import NodeId
 from paramserver.server.catalogue.placement.observations import NodeClient
 from paramserver.server.catalogue.placement.records import Reshape
-from paramserver.server.catalogue.state import Node, NodeState
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 Told: TypeAlias = "Mapping[NodeId, tuple[bytes, str]]"
 """Node -> its data folder, and the address that it gives for itself."""
 
 
 async def find(
-    nodes: Mapping[NodeId, Node], told: Told, sure: Container[NodeId], node_client: NodeClient
+    nodes: Mapping[NodeId, NodeRecord], told: Told, sure: Container[NodeId], node_client: NodeClient
 ) -> Reshape | None:
     """The change to record, if any. `sure`: nodes that have certainly moved. Their recorded addresses must not be
     asked: if this cluster is a copy, the original may run there."""
@@ -33,7 +33,7 @@ async def find(
     ]
     moved = [(node, address) for node, address in elsewhere if address and address != node.address]
 
-    async def followed(node: Node, address: str) -> Node | None:
+    async def followed(node: NodeRecord, address: str) -> NodeRecord | None:
         if node.node not in sure and await _answers(node, node.address, node_client):
             return None
         return replace(node, address=address) if await _answers(node, address, node_client) else None
@@ -46,7 +46,7 @@ async def find(
     return Reshape(f"moved: {', '.join(f'{node.node}={node.address}' for node in found)}"[:200], (*leaving, *found))
 
 
-async def _answers(node: Node, address: str, node_client: NodeClient) -> bool:
+async def _answers(node: NodeRecord, address: str, node_client: NodeClient) -> bool:
     try:
         found = await node_client.identify(address)
     except Refusal:

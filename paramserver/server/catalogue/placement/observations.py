@@ -14,7 +14,7 @@ from paramserver.consensus.core.configuration import members_of, next_replica_of
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Placement
-from paramserver.server.catalogue.state import ModelId, Node
+from paramserver.server.catalogue.state import ModelId, NodeRecord
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,14 +107,14 @@ class NodeClient(Protocol):
     """How group 0's leader reaches nodes, within one of its terms. Every method but `survey` raises `Refusal` when the
     work was not done, or when that is unknown; all of them can be repeated."""
 
-    async def survey(self, nodes: Iterable[Node], groups: Iterable[GroupId]) -> Survey: ...
+    async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[GroupId]) -> Survey: ...
 
     async def look(self, group: GroupId) -> ObservedGroup:
         """As its leader reports it now."""
 
     async def identify(self, address: str) -> UnregisteredNode: ...
 
-    async def tell(self, node: Node, placement: Placement) -> None:
+    async def tell(self, node: NodeRecord, placement: Placement) -> None:
         """The directory; returns when the node holds it durably."""
 
     async def create(self, home: Home, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:

@@ -16,10 +16,10 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
-from paramserver.server.catalogue.placement.balance import UNLIMITED, Host, Layout, Voters
+from paramserver.server.catalogue.placement.balance import UNLIMITED, Layout, NodeCapacity, Voters
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
-from paramserver.server.catalogue.state import Node, NodeState
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 LINES_SHOWN = 2
 """Groups whose arithmetic a refusal shows; those that would lose their quorum come first."""
@@ -27,7 +27,7 @@ MORE_MEMORY = "add nodes or memory, or delete models; paramserver plan estimates
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer:
+class LeaderTransfer:
     group: GroupId
     to: ReplicaId
     to_node: NodeId
@@ -42,7 +42,7 @@ class Regroup:
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class RebalanceProgress:
     """Of a rebalance; see `ReshapeResponse`."""
 
     settled: bool = False
@@ -52,17 +52,17 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class PlacementPlan:
     """`reshape` None: nothing is recorded. `steps` and `arithmetic` are for people. `strays`: former members to
     delete."""
 
     reshape: Reshape | None = None
-    transfers: tuple[Transfer, ...] = ()
+    transfers: tuple[LeaderTransfer, ...] = ()
     steps: tuple[str, ...] = ()
     arithmetic: tuple[str, ...] = ()
     regroups: tuple[Regroup, ...] = ()
     strays: tuple[Leftover, ...] = ()
-    progress: Progress | None = None
+    progress: RebalanceProgress | None = None
 
 
 # --- arithmetic
@@ -105,8 +105,8 @@ def change_possible(observed: ObservedGroup, up: Collection[NodeId]) -> str:
 # --- nodes
 
 
-def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, address: str) -> Plan:
-    node = Node(newcomer.node, address, newcomer.node_uuid)
+def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, address: str) -> PlacementPlan:
+    node = NodeRecord(newcomer.node, address, newcomer.node_uuid)
     known = placement.nodes.get(node.node)
     if known is not None and known.state is not NodeState.REMOVED and known.node_uuid != node.node_uuid:
         raise Refusal(
@@ -118,15 +118,15 @@ def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, addres
     if known is not None and known.state is not NodeState.REMOVED:
         node = replace(known, address=address)
         if node == known:
-            return Plan(steps=(f"nothing: node {node.node} at {address} is already in the cluster",))
+            return PlacementPlan(steps=(f"nothing: node {node.node} at {address} is already in the cluster",))
     steps = [
         f"record node {node.node} at {address}, data directory {node.node_uuid.hex()}, in group 0",
         f"notify {nodes_of(sorted(survey.up | {node.node}))}",
     ]
-    return Plan(Reshape(f"add node {node.node}", (node,)), (), tuple(steps), _unchanged(survey))
+    return PlacementPlan(Reshape(f"add node {node.node}", (node,)), (), tuple(steps), _unchanged(survey))
 
 
-def remove(placement: Placement, survey: Survey, number: NodeId) -> Plan:
+def remove(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
     node = known_node(placement, number)
     held = {group: observed for group, observed in all_groups(survey) if observed.at(number)}
     if held:
@@ -138,19 +138,19 @@ def remove(placement: Placement, survey: Survey, number: NodeId) -> Plan:
             hint=f"move them first with paramserver node drain {number} or paramserver node replace {number} NEW",
         )
     if node.state is NodeState.REMOVED:
-        return Plan(steps=(f"nothing: node {number} was already removed",))
+        return PlacementPlan(steps=(f"nothing: node {number} was already removed",))
     gone = replace(node, state=NodeState.REMOVED, then_remove=False)
     steps = (
         f"record in group 0 that data directory {node.node_uuid.hex()} of node {number} is permanently excluded",
         f"notify {nodes_of(sorted(survey.up))}",
     )
-    return Plan(Reshape(f"remove node {number}", (gone,)), (), steps, _unchanged(survey))
+    return PlacementPlan(Reshape(f"remove node {number}", (gone,)), (), steps, _unchanged(survey))
 
 
-def replace_node(placement: Placement, survey: Survey, old: NodeId, new: Node) -> Plan:
+def replace_node(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) -> PlacementPlan:
     """`new`: another node, or the same number with another folder."""
     leaving = known_node(placement, old)
-    nodes: list[Node] = []
+    nodes: list[NodeRecord] = []
     if new.node == old:
         if new.node_uuid == leaving.node_uuid:
             return _replaced_already(placement, survey, old)
@@ -192,10 +192,10 @@ def replace_node(placement: Placement, survey: Survey, old: NodeId, new: Node) -
     last = [f"remove node {old}"] if new.node != old else []
     why = f"replace node {old} by node {new.node}" if new.node != old else f"replace the data directory of node {old}"
     plan = Reshape(why, tuple(nodes), tuple(moves))
-    return Plan(plan, (), (*first, *steps, *last), tuple(arithmetic))
+    return PlacementPlan(plan, (), (*first, *steps, *last), tuple(arithmetic))
 
 
-def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> Plan:
+def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
     """Others lead what the node leads; its replicas stay."""
     node = known_node(placement, number)
     leads = Counter(observed.leader_node for observed in survey.groups.values())
@@ -220,31 +220,33 @@ def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> Plan:
             )
         best = min(others, key=lambda voter: (leads[observed.node_of(voter)], voter))
         leads[observed.node_of(best)] += 1
-        transfers.append(Transfer(group, best, observed.node_of(best)))
+        transfers.append(LeaderTransfer(group, best, observed.node_of(best)))
         steps.append(f"group {group}: node {number} transfers leadership to node {observed.node_of(best)}")
     quiet = replace(node, state=NodeState.NO_LEADERS) if node.state is NodeState.ACTIVE else node
     reshape = Reshape(f"no leaders on node {number}", (quiet,)) if quiet != node else None
     if reshape is not None:
         steps.insert(0, f"record that node {number} must not lead any group")
     steps = steps or [f"nothing: node {number} leads no group"]
-    return Plan(reshape, tuple(transfers), tuple(steps), tuple(arithmetic))
+    return PlacementPlan(reshape, tuple(transfers), tuple(steps), tuple(arithmetic))
 
 
-def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> Plan:
+def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
     node = known_node(placement, number)
     active = replace(node, state=NodeState.ACTIVE, then_remove=False)
     cancel = tuple(move.group for move in placement.moves.values() if move.from_node == number and not move.cancelled)
     if active == node and not cancel:
-        return Plan(steps=(f"nothing: node {number} is active",))
+        return PlacementPlan(steps=(f"nothing: node {number} is active",))
     steps = [f"group {group}: cancel its move" for group in cancel]
     steps.append(f"record that node {number} may hold replicas and lead again")
-    return Plan(Reshape(f"node {number} is active again", (active,), (), cancel), (), tuple(steps), _unchanged(survey))
+    return PlacementPlan(
+        Reshape(f"node {number} is active again", (active,), (), cancel), (), tuple(steps), _unchanged(survey)
+    )
 
 
 # --- groups
 
 
-def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId, to_node: NodeId) -> Plan:
+def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId, to_node: NodeId) -> PlacementPlan:
     observed = _observed(survey, group)
     source, target = known_node(placement, from_node), known_node(placement, to_node)
     held = observed.at(from_node)
@@ -276,7 +278,7 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
     arithmetic = change_possible(observed, survey.up)
     _check_room(placement, survey, to_node, [group])
     wanted = wanted_move(observed, held[0], from_node, source.node_uuid, to_node)
-    return Plan(
+    return PlacementPlan(
         Reshape(f"move group {group} from node {from_node} to node {to_node}", (), (wanted,)),
         (),
         (swap_step(observed, held[0], from_node, to_node),),
@@ -284,7 +286,7 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
     )
 
 
-def cancel(placement: Placement, survey: Survey, group: GroupId) -> Plan:
+def cancel(placement: Placement, survey: Survey, group: GroupId) -> PlacementPlan:
     moving = placement.move_of(group)
     if moving is None:
         raise Refusal(Reason.NOT_FOUND, f"no replica of group {group} is being moved", field="group")
@@ -292,10 +294,10 @@ def cancel(placement: Placement, survey: Survey, group: GroupId) -> Plan:
         f"group {group}: cancel the move to node {moving.to_node}, unless its replica {moving.replica} is already a "
         "voter"
     )
-    return Plan(Reshape(f"cancel the move of group {group}", cancel=(group,)), (), (step,), _unchanged(survey))
+    return PlacementPlan(Reshape(f"cancel the move of group {group}", cancel=(group,)), (), (step,), _unchanged(survey))
 
 
-def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: NodeId) -> Plan:
+def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: NodeId) -> PlacementPlan:
     observed = _observed(survey, group)
     known_node(placement, to_node)
     voters = [voter for voter in observed.configuration.voters if observed.node_of(voter) == to_node]
@@ -314,18 +316,18 @@ def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: Node
             hint="start it first, or choose a node that is up",
         )
     if observed.leader_node == to_node:
-        return Plan(steps=(f"nothing: node {to_node} leads group {group} in term {observed.term}",))
+        return PlacementPlan(steps=(f"nothing: node {to_node} leads group {group} in term {observed.term}",))
     step = f"group {group}: {_leader(observed)} transfers leadership to node {to_node}"
-    return Plan(None, (Transfer(group, voters[0], to_node),), (step,), (standing(observed, survey.up),))
+    return PlacementPlan(None, (LeaderTransfer(group, voters[0], to_node),), (step,), (standing(observed, survey.up),))
 
 
 # --- memory and zones
 
 
-def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] = ()) -> dict[NodeId, Host]:
+def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] = ()) -> dict[NodeId, NodeCapacity]:
     """The nodes as the balancer sees them, if the nodes in `leaving` are drained too."""
     return {
-        number: Host(
+        number: NodeCapacity(
             zone=survey.zones.get(number, ""),
             room=survey.memory[number] - PROCESS_BYTES if survey.memory.get(number) else UNLIMITED,
             up=number in survey.up,
@@ -386,7 +388,7 @@ def regroup(observed: ObservedGroup, nodes: Voters) -> Regroup:
 # --- parts
 
 
-def known_node(placement: Placement, number: NodeId) -> Node:
+def known_node(placement: Placement, number: NodeId) -> NodeRecord:
     node = placement.nodes.get(number)
     if node is None:
         raise Refusal(
@@ -481,12 +483,12 @@ def _unchanged(survey: Survey) -> tuple[str, ...]:
     return tuple(standing(observed, survey.up) for _, observed in sorted(survey.groups.items()))
 
 
-def _replaced_already(placement: Placement, survey: Survey, number: NodeId) -> Plan:
+def _replaced_already(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
     """Asked again: what still has to move does so already."""
     moving = [one.group for one in placement.moves.values() if one.from_node == one.to_node == number]
     if moving:
-        return Plan(steps=tuple(f"group {group}: its replica is already being replaced" for group in moving))
-    return Plan(
+        return PlacementPlan(steps=tuple(f"group {group}: its replica is already being replaced" for group in moving))
+    return PlacementPlan(
         steps=(f"nothing: node {number} is already registered with its current data directory",),
         arithmetic=_unchanged(survey),
     )

@@ -16,9 +16,15 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
 from paramserver.server.catalogue.models.footprint import gigabytes
 from paramserver.server.catalogue.placement import planning
-from paramserver.server.catalogue.placement.balance import Balance, Host, Layout, Voters, rounds
+from paramserver.server.catalogue.placement.balance import Balance, Layout, NodeCapacity, Voters, rounds
 from paramserver.server.catalogue.placement.observations import Survey
-from paramserver.server.catalogue.placement.planning import Plan, Progress, Transfer, listed, nodes_of
+from paramserver.server.catalogue.placement.planning import (
+    LeaderTransfer,
+    PlacementPlan,
+    RebalanceProgress,
+    listed,
+    nodes_of,
+)
 from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeState
 
@@ -32,7 +38,7 @@ class Rebalance:
     allow_shared_zones: bool = False
 
 
-def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: bool = False) -> Plan:
+def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: bool = False) -> PlacementPlan:
     """The next round. For a dry run, `steps` describes all rounds. Raises `Refusal`."""
     draining = [planning.known_node(placement, number) for number in dict.fromkeys(request.drain)]
     marked = tuple(
@@ -65,7 +71,7 @@ def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: b
     steps = [f"record that node {node.node} receives no replicas" for node in marked]
     steps += [f"group {group}: cancel its move to a draining node" for group in cancel]
     waiting = _waiting(placement, survey)
-    now = Plan() if waiting else _round(placement, survey, ahead[0] if ahead else {})
+    now = PlacementPlan() if waiting else _round(placement, survey, ahead[0] if ahead else {})
     if not waiting and not request.drain_only and not any(copies) and len(ahead) <= 1:
         now = replace(now, transfers=_transfers(survey, hosts, layouts[-1]))
     steps += [f"group {one.group}: delete its former replica on node {one.node}" for one in now.strays]
@@ -77,7 +83,7 @@ def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: b
     ]
     moves = now.reshape.moves if now.reshape is not None else ()
     why = "drain" if request.drain_only else "rebalance"
-    progress = Progress(
+    progress = RebalanceProgress(
         settled=not steps and not waiting,
         moves_left=sum(copies) - (0 if dry_run else len(moves)),
         waiting=waiting,
@@ -89,7 +95,7 @@ def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: b
 
 @lru_cache(maxsize=1)
 def _rounds(
-    hosts: tuple[tuple[NodeId, Host], ...],
+    hosts: tuple[tuple[NodeId, NodeCapacity], ...],
     layout: tuple[tuple[GroupId, Voters], ...],
     sizes: tuple[tuple[GroupId, int], ...],
     drain_only: bool,
@@ -98,7 +104,9 @@ def _rounds(
     return rounds(dict(hosts), dict(layout), dict(sizes), drain_only=drain_only)
 
 
-def _check_nodes(placement: Placement, survey: Survey, hosts: Mapping[NodeId, Host], request: Rebalance) -> None:
+def _check_nodes(
+    placement: Placement, survey: Survey, hosts: Mapping[NodeId, NodeCapacity], request: Rebalance
+) -> None:
     if survey.older:
         raise Refusal(
             Reason.CONFLICT,
@@ -120,7 +128,7 @@ def _check_nodes(placement: Placement, survey: Survey, hosts: Mapping[NodeId, Ho
         )
 
 
-def _check_result(survey: Survey, hosts: Mapping[NodeId, Host], final: Layout, request: Rebalance) -> list[str]:
+def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout, request: Rebalance) -> list[str]:
     """Raises `Refusal` if the last round leaves something undone. Returns warnings."""
     balance = Balance(hosts, final, survey.reserved)
     targets = balance.targets
@@ -171,7 +179,7 @@ def _waiting(placement: Placement, survey: Survey) -> str:
     return f"group {changing[0]} is electing a leader or changing its members" if changing else ""
 
 
-def _round(placement: Placement, survey: Survey, changes: Layout) -> Plan:
+def _round(placement: Placement, survey: Survey, changes: Layout) -> PlacementPlan:
     strays = tuple(
         Leftover(group, replica, node, placement.nodes[node].node_uuid)
         for (group, node), replica in sorted(survey.replicas.items())
@@ -190,12 +198,12 @@ def _round(placement: Placement, survey: Survey, changes: Layout) -> Plan:
             moves.append(WantedMove(group, target, observed.at(source)[0], source, uuid, observed.next_replica))
         else:
             moves.append(WantedMove(group, target, replica_min=observed.next_replica))
-    return Plan(Reshape("", (), tuple(moves)), regroups=tuple(regroups), strays=strays)
+    return PlacementPlan(Reshape("", (), tuple(moves)), regroups=tuple(regroups), strays=strays)
 
 
-def _transfers(survey: Survey, hosts: Mapping[NodeId, Host], final: Layout) -> tuple[Transfer, ...]:
+def _transfers(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout) -> tuple[LeaderTransfer, ...]:
     return tuple(
-        Transfer(group, survey.groups[group].at(first)[0], first)
+        LeaderTransfer(group, survey.groups[group].at(first)[0], first)
         for group, (first, *_) in sorted(final.items())
         if group != CATALOGUE_GROUP and hosts[first].leads and survey.groups[group].leader_node != first
     )
@@ -212,7 +220,7 @@ def _step(group: GroupId, before: Voters, after: Voters) -> str:
     return f"group {group}: make node {after[0]} its preferred leader"
 
 
-def _outcome(survey: Survey, hosts: Mapping[NodeId, Host], final: Layout, *, led: bool) -> list[str]:
+def _outcome(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout, *, led: bool) -> list[str]:
     lines = []
     for node, host in sorted(hosts.items()):
         held = [group for group, voters in final.items() if group != CATALOGUE_GROUP and node in voters]

@@ -17,8 +17,8 @@ from typing import TypeAlias
 from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
-from paramserver.server.catalogue.sessions import Answer, refusal
-from paramserver.server.catalogue.state import AccessToken, Node, NodeState
+from paramserver.server.catalogue.sessions import CommandResult, refusal
+from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeState
 
 FIRST_REPLICA: ReplicaId = 1 << 16
 """Replicas of the bootstrap carry their node's number; ids given out later begin above all of these."""
@@ -85,7 +85,7 @@ class Leftover:
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
+class GroupMembers:
     """A group's last known committed configuration. `index`: of its entry in the group's log."""
 
     index: int
@@ -98,7 +98,7 @@ class Reshape:
     is cancelled."""
 
     why: str
-    nodes: tuple[Node, ...] = ()
+    nodes: tuple[NodeRecord, ...] = ()
     moves: tuple[WantedMove, ...] = ()
     cancel: tuple[GroupId, ...] = ()
 
@@ -116,7 +116,7 @@ class MoveEnded:
 
     move: int
     group: GroupId
-    members: Members
+    members: GroupMembers
     done: bool
 
 
@@ -142,10 +142,10 @@ PlacementCommand: TypeAlias = MoveAdvanced | MoveEnded | LeftoverDeleted | NodeR
 class Placement:
     """All nodes, moves and known members. Replaced as a whole, never changed."""
 
-    nodes: Mapping[NodeId, Node] = field(default_factory=dict)
+    nodes: Mapping[NodeId, NodeRecord] = field(default_factory=dict)
     moves: Mapping[int, Move] = field(default_factory=dict)
     leftovers: tuple[Leftover, ...] = ()
-    groups: Mapping[GroupId, Members] = field(default_factory=dict)
+    groups: Mapping[GroupId, GroupMembers] = field(default_factory=dict)
     """Groups whose members have changed since the bootstrap."""
     next_replica: Mapping[GroupId, ReplicaId] = field(default_factory=dict)
     next_move: int = 1
@@ -157,15 +157,15 @@ class Placement:
         return next((move for move in self.moves.values() if move.group == group), None)
 
 
-def register(placement: Placement, node: Node) -> Placement:
+def register(placement: Placement, node: NodeRecord) -> Placement:
     """Add a node of the bootstrap, as group 0's leader knows it. A node that is recorded already stays as it is."""
     if node.node in placement.nodes or len(placement.nodes) >= NODES_MAX:
         return placement
     return _changed(placement, nodes={**placement.nodes, node.node: node})
 
 
-def reshape(placement: Placement, command: Reshape, groups: Iterable[GroupId]) -> tuple[Placement, Answer]:
-    """Carry out all of the command, or nothing. `Answer.value` is the lowest number of the moves begun."""
+def reshape(placement: Placement, command: Reshape, groups: Iterable[GroupId]) -> tuple[Placement, CommandResult]:
+    """Carry out all of the command, or nothing. `CommandResult.value` is the lowest number of the moves begun."""
     problem = _problem(placement, command, frozenset(groups))
     if problem is not None:
         return placement, problem
@@ -196,21 +196,21 @@ def reshape(placement: Placement, command: Reshape, groups: Iterable[GroupId]) -
     leftovers = tuple(one for one in placement.leftovers if _folder_stands(nodes, one.node, one.node_uuid))
     changed = _changed(placement, nodes=nodes) if nodes != placement.nodes else placement
     shaped = replace(changed, moves=moves, next_replica=ids, next_move=number, leftovers=leftovers)
-    return shaped, Answer(ok=True, value=first)
+    return shaped, CommandResult(ok=True, value=first)
 
 
-def advance(placement: Placement, command: PlacementCommand) -> tuple[Placement, Answer]:
+def advance(placement: Placement, command: PlacementCommand) -> tuple[Placement, CommandResult]:
     match command:
         case MoveAdvanced(number, stage):
             move = placement.moves.get(number)
             if move is not None and stage > move.stage:
                 moves = {**placement.moves, number: replace(move, stage=stage)}
-                return replace(placement, moves=moves), Answer(ok=True)
+                return replace(placement, moves=moves), CommandResult(ok=True)
         case MoveEnded():
-            return _ended(placement, command), Answer(ok=True)
+            return _ended(placement, command), CommandResult(ok=True)
         case LeftoverDeleted(group, replica):
             left = tuple(one for one in placement.leftovers if (one.group, one.replica) != (group, replica))
-            return replace(placement, leftovers=left), Answer(ok=True)
+            return replace(placement, leftovers=left), CommandResult(ok=True)
         case NodeRemoved(number, uuid):
             node = placement.nodes.get(number)
             if node is None or node.node_uuid != uuid or not node.then_remove or node.state is not NodeState.DRAINING:
@@ -220,8 +220,8 @@ def advance(placement: Placement, command: PlacementCommand) -> tuple[Placement,
             removed = replace(node, state=NodeState.REMOVED, then_remove=False)
             nodes = {**placement.nodes, number: removed}
             leftovers = tuple(one for one in placement.leftovers if one.node != number)
-            return replace(_changed(placement, nodes=nodes), leftovers=leftovers), Answer(ok=True)
-    return placement, Answer(ok=True)
+            return replace(_changed(placement, nodes=nodes), leftovers=leftovers), CommandResult(ok=True)
+    return placement, CommandResult(ok=True)
 
 
 def _ended(placement: Placement, command: MoveEnded) -> Placement:
@@ -244,7 +244,7 @@ def _ended(placement: Placement, command: MoveEnded) -> Placement:
     return replace(_changed(placement, groups=groups), moves=moves, leftovers=leftovers)
 
 
-def _problem(placement: Placement, command: Reshape, groups: frozenset[GroupId]) -> Answer | None:
+def _problem(placement: Placement, command: Reshape, groups: frozenset[GroupId]) -> CommandResult | None:
     if len(command.why) > WHY_CHARACTERS_MAX:
         return refusal(Reason.INVALID, f"why has {len(command.why)} characters, at most {WHY_CHARACTERS_MAX}")
     nodes = dict(placement.nodes)
@@ -278,7 +278,7 @@ def _problem(placement: Placement, command: Reshape, groups: frozenset[GroupId])
     return None
 
 
-def _node_problem(placement: Placement, nodes: Mapping[NodeId, Node], node: Node) -> Answer | None:
+def _node_problem(placement: Placement, nodes: Mapping[NodeId, NodeRecord], node: NodeRecord) -> CommandResult | None:
     if not 0 < node.node < FIRST_REPLICA or len(node.node_uuid) != UUID_BYTES:
         return refusal(Reason.INVALID, f"node {node.node} with a uuid of {len(node.node_uuid)} bytes")
     if not node.address or len(node.address) > ADDRESS_CHARACTERS_MAX:
@@ -309,7 +309,7 @@ def _moves_at(placement: Placement, node: NodeId) -> str:
     return ""
 
 
-def _folder_stands(nodes: Mapping[NodeId, Node], node: NodeId, uuid: bytes) -> bool:
+def _folder_stands(nodes: Mapping[NodeId, NodeRecord], node: NodeId, uuid: bytes) -> bool:
     """Whether that data folder still belongs to the cluster."""
     known = nodes.get(node)
     return known is not None and known.node_uuid == uuid and known.state is not NodeState.REMOVED
@@ -318,8 +318,8 @@ def _folder_stands(nodes: Mapping[NodeId, Node], node: NodeId, uuid: bytes) -> b
 def _changed(
     placement: Placement,
     *,
-    nodes: Mapping[NodeId, Node] | None = None,
-    groups: Mapping[GroupId, Members] | None = None,
+    nodes: Mapping[NodeId, NodeRecord] | None = None,
+    groups: Mapping[GroupId, GroupMembers] | None = None,
 ) -> Placement:
     return replace(
         placement,

@@ -19,9 +19,9 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, Home, NodeId, ReplicaId
 from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
 from paramserver.server.catalogue.placement.records import (
+    GroupMembers,
     Leftover,
     LeftoverDeleted,
-    Members,
     Move,
     MoveAdvanced,
     MoveEnded,
@@ -250,7 +250,7 @@ class Mover:
             await self._commit(MoveAdvanced(move.move, stage))
 
     async def _end(self, move: Move, observed: ObservedGroup, *, done: bool) -> None:
-        members = Members(observed.index, observed.configuration)
+        members = GroupMembers(observed.index, observed.configuration)
         await self._commit(MoveEnded(move.move, move.group, members, done))
         log.info(
             "group %d: replica %d at node %d %s",

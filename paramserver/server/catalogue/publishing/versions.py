@@ -16,19 +16,19 @@ from paramserver.common.errors import Reason
 from paramserver.model.spec import Mode
 from paramserver.model.versions import SEPARATOR, part_name, rests_on, whole_name
 from paramserver.server.catalogue.commands import PublishVersion, RollBack
-from paramserver.server.catalogue.sessions import Answer, refusal
-from paramserver.server.catalogue.state import Model, ModelId, PublishedVersion, SessionId
+from paramserver.server.catalogue.sessions import CommandResult, refusal
+from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId, VersionRecord
 
 
 def publish(
-    model: Model,
-    weights: Model | None,
-    delta: Model | None,
-    later_whole: Model | None,
+    model: ModelRecord,
+    weights: ModelRecord | None,
+    delta: ModelRecord | None,
+    later_whole: ModelRecord | None,
     command: PublishVersion,
     session: SessionId,
-    relatives: Mapping[str, Model],
-) -> tuple[PublishedVersion, ...] | Answer:
+    relatives: Mapping[str, ModelRecord],
+) -> tuple[VersionRecord, ...] | CommandResult:
     """The caller opens `weights`, or without it `delta`, and refuses if that is not possible; then it opens the others,
     which is possible. `relatives`: the whole and its parts by name, if the command says that there are any."""
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
@@ -58,7 +58,7 @@ def publish(
     if weights is None and (delta is None or head is None or head.layout != command.layout):
         return refusal(Reason.INVALID, f"version {version} of {name!r} is a delta of nothing that is kept")
     epoch = 1 if head is None else head.epoch + (head.layout != command.layout)
-    made = PublishedVersion(
+    made = VersionRecord(
         epoch,
         version,
         command.digest,
@@ -79,8 +79,8 @@ def publish(
 
 
 def _kept(
-    published: tuple[PublishedVersion, ...], command: PublishVersion, whole: Container[int] = ()
-) -> tuple[PublishedVersion, ...]:
+    published: tuple[VersionRecord, ...], command: PublishVersion, whole: Container[int] = ()
+) -> tuple[VersionRecord, ...]:
     """Of these versions what is to stay (P4 bounded-versions): the newest ones, with the whole version and the deltas
     that each rests on; what is being read; and deltas as far as they lead to the newest without a gap. All but the
     newest only where there is room. The version from which a delta leads on stays without weights.
@@ -139,7 +139,7 @@ def _kept(
     )
 
 
-def roll_back(model: Model, command: RollBack, session: SessionId) -> tuple[PublishedVersion, ...] | Answer:
+def roll_back(model: ModelRecord, command: RollBack, session: SessionId) -> tuple[VersionRecord, ...] | CommandResult:
     """Later versions go. Asked again for the newest one it changes nothing."""
     if (fenced := _fenced(model, command.lease_epoch, session)) is not None:
         return fenced
@@ -155,13 +155,13 @@ def roll_back(model: Model, command: RollBack, session: SessionId) -> tuple[Publ
 
 
 def roll_back_together(
-    relatives: Iterable[Model], model: Model, command: RollBack, session: SessionId
-) -> tuple[Model, ...] | Answer:
+    relatives: Iterable[ModelRecord], model: ModelRecord, command: RollBack, session: SessionId
+) -> tuple[ModelRecord, ...] | CommandResult:
     """As `roll_back`, of a whole and all its parts, of which `model` is one (P1 whole-versions). Returns those that
     change. Publishers of the others lose their leases, so that none goes on from what is gone: each learns of the
     rollback when it takes its lease again, and asks for the same one, which then changes nothing."""
     rolled = roll_back(model, command, session)
-    if isinstance(rolled, Answer):
+    if isinstance(rolled, CommandResult):
         return rolled
     if rolled == model.published and command.rollbacks != model.rollbacks:
         return ()
@@ -182,8 +182,8 @@ def roll_back_together(
 
 
 def discard_parts(
-    relatives: Mapping[str, Model], model: Model, command: RollBack, session: SessionId
-) -> tuple[Model, ...] | Answer:
+    relatives: Mapping[str, ModelRecord], model: ModelRecord, command: RollBack, session: SessionId
+) -> tuple[ModelRecord, ...] | CommandResult:
     """Drop the versions of all parts that are newer than the whole, and return the parts (P1 whole-versions).
 
     Readers are not affected. The leases of all parts except `model` end, so that a request of a dead process that is
@@ -203,7 +203,7 @@ def discard_parts(
     )
 
 
-def _up_to(published: tuple[PublishedVersion, ...], version: int) -> tuple[PublishedVersion, ...]:
+def _up_to(published: tuple[VersionRecord, ...], version: int) -> tuple[VersionRecord, ...]:
     """Drop the versions above `version`. If there are any, the newest remaining version begins a new epoch."""
     if not published or published[-1].version <= version:
         return published
@@ -212,7 +212,7 @@ def _up_to(published: tuple[PublishedVersion, ...], version: int) -> tuple[Publi
     return tuple(replace(kept, epoch=epoch) if at == last else kept for at, kept in enumerate(published[: last + 1]))
 
 
-def relatives(models: Iterable[Model], model: Model) -> dict[str, Model]:
+def relatives(models: Iterable[ModelRecord], model: ModelRecord) -> dict[str, ModelRecord]:
     """By name: a whole and its parts, of which `model` is one."""
     whole = whole_name(model.spec.name)
     return {
@@ -222,12 +222,12 @@ def relatives(models: Iterable[Model], model: Model) -> dict[str, Model]:
     }
 
 
-def available(published: tuple[PublishedVersion, ...]) -> dict[int, int]:
+def available(published: tuple[VersionRecord, ...]) -> dict[int, int]:
     """Versions that anybody can get, and their places."""
     return {one.version: at for at, one in enumerate(published) if rests_on(published, at) is not None}
 
 
-def _fenced(model: Model, lease_epoch: int, session: SessionId) -> Answer | None:
+def _fenced(model: ModelRecord, lease_epoch: int, session: SessionId) -> CommandResult | None:
     """The refusal for who is not the publisher, or not any more."""
     name = model.spec.name
     if model.spec.mode is not Mode.PUBLISHED:
@@ -239,17 +239,17 @@ def _fenced(model: Model, lease_epoch: int, session: SessionId) -> Answer | None
     return refusal(Reason.STALE_LEASE, message, value=lease.epoch, holder=lease.session)
 
 
-def staged(models: Iterable[Model], model: Model) -> list[ModelId]:
+def staged(models: Iterable[ModelRecord], model: ModelRecord) -> list[ModelId]:
     """Weights that are being sent for a version of `model`."""
     return [one.model for one in models if one.loading and _is_version_of(one, model)]
 
 
-def whole_of(models: Iterable[Model], weights: Model) -> Model | None:
+def whole_of(models: Iterable[ModelRecord], weights: ModelRecord) -> ModelRecord | None:
     """The published model of which `weights` is a version that readers may pull."""
     if weights.spec.mode is not Mode.PUBLISHED:
         return None
     return next((one for one in models if any(weights.model in kept.models for kept in one.published)), None)
 
 
-def _is_version_of(weights: Model, model: Model) -> bool:
+def _is_version_of(weights: ModelRecord, model: ModelRecord) -> bool:
     return weights.spec.mode is Mode.PUBLISHED and weights.spec.name.rpartition(SEPARATOR)[0] == model.spec.name

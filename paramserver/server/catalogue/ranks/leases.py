@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import ExpireLease, PinAdvanced
-from paramserver.server.catalogue.state import Model, ModelId, PinStage
+from paramserver.server.catalogue.state import ModelId, ModelRecord, PinStage
 
 PIN_LIFE_MS = 30 * 60_000
 """A pin ends after this time even if it is renewed, since it costs memory on every replica. When one ends, the
@@ -41,7 +41,7 @@ class LeaseClock:
         self._seen_from: dict[LeaseKey, int] = {}
         """Of pins: since when they are known here."""
 
-    def leading(self, models: Mapping[ModelId, Model], now_ms: int) -> None:
+    def leading(self, models: Mapping[ModelId, ModelRecord], now_ms: int) -> None:
         self._leading = True
         self._counted_from = dict.fromkeys(_held(models), now_ms)
 
@@ -54,7 +54,7 @@ class LeaseClock:
         if self._leading:
             self._counted_from[key] = now_ms
 
-    def due(self, models: Mapping[ModelId, Model], now_ms: int) -> list[ExpireLease | PinAdvanced]:
+    def due(self, models: Mapping[ModelId, ModelRecord], now_ms: int) -> list[ExpireLease | PinAdvanced]:
         """Commands for the leases that are over. Leases not seen before begin to count now."""
         if not self._leading:
             return []
@@ -74,7 +74,7 @@ class LeaseClock:
         return max(0, self._counted_from.get(key, now_ms) + self.lease_ms - now_ms)
 
 
-def _held(models: Mapping[ModelId, Model]) -> Iterator[LeaseKey]:
+def _held(models: Mapping[ModelId, ModelRecord]) -> Iterator[LeaseKey]:
     for model in models.values():
         if model.initialization.session and not model.open:
             yield LeaseKey(model.model, 0, model.initialization.epoch, initialization=True)
@@ -85,7 +85,7 @@ def _held(models: Mapping[ModelId, Model]) -> Iterator[LeaseKey]:
             yield LeaseKey(model.model, 0, model.pinned.number, pin=True)
 
 
-def _end(models: Mapping[ModelId, Model], key: LeaseKey) -> ExpireLease | PinAdvanced:
+def _end(models: Mapping[ModelId, ModelRecord], key: LeaseKey) -> ExpireLease | PinAdvanced:
     if key.pin:
         return PinAdvanced(key.model, models[key.model].generation, key.epoch, 0, PinStage.ENDED)
     return ExpireLease(key.model, key.rank, key.epoch, key.initialization)

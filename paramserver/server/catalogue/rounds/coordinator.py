@@ -18,10 +18,10 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model.spec import WEIGHT_MAX, Mode
 from paramserver.server.catalogue.commands import SetRoster
 from paramserver.server.catalogue.interface import LeaderView
-from paramserver.server.catalogue.rounds.readiness import Readiness, Standing
+from paramserver.server.catalogue.rounds.readiness import RosterProgress, RoundReadiness
 from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
-from paramserver.server.catalogue.sessions import Answer, Caller
-from paramserver.server.catalogue.state import Member, Model, ModelId, Round
+from paramserver.server.catalogue.sessions import CommandResult, SessionProof
+from paramserver.server.catalogue.state import Member, ModelId, ModelRecord, RoundRecord
 from paramserver.server.known_answers import GROUPS
 from paramserver.server.shard.commands import HoldShard, SetView
 from paramserver.wire.block_runs import blocks_in, runs_of
@@ -35,33 +35,33 @@ ROUNDS_LISTED = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Answered:
+class ReadyResult:
     """`model` as group 0 has it; `standing` of the round that has no roster yet. `begin_with`: the version
     with which the member, if it was late, goes in step with the others; 0: any newer one."""
 
-    model: Model
-    standing: Standing
+    model: ModelRecord
+    standing: RosterProgress
     begin_with: int
 
 
 class RoundsHost(LeaderView, Protocol):
-    """What `Rounds` needs from the leader."""
+    """What `RoundCoordinator` needs from the leader."""
 
     def now_ms(self) -> int: ...
 
-    async def commit(self, command: SetRoster) -> Answer: ...
+    async def commit(self, command: SetRoster) -> CommandResult: ...
 
     def renew(
-        self, caller: Caller, model: ModelId, rank: int, lease_epoch: int, initialization_epoch: int
+        self, caller: SessionProof, model: ModelId, rank: int, lease_epoch: int, initialization_epoch: int
     ) -> object: ...
 
 
-class Rounds:
+class RoundCoordinator:
     """All methods raise `Refusal`."""
 
     def __init__(self, leader: RoundsHost) -> None:
         self._leader = leader
-        self._readiness = Readiness()
+        self._readiness = RoundReadiness()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -70,15 +70,15 @@ class Rounds:
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
-        self._readiness = Readiness()
+        self._readiness = RoundReadiness()
 
     def poke(self) -> None:
         """Group 0 has decided something: a lease may have ended."""
         self._changed.set()
 
     async def ready(
-        self, caller: Caller, model: ModelId, generation: int, round_: int, member: Member, wait_ms: int
-    ) -> Answered:
+        self, caller: SessionProof, model: ModelId, generation: int, round_: int, member: Member, wait_ms: int
+    ) -> ReadyResult:
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         self._check(found, generation, round_, member)
@@ -91,7 +91,7 @@ class Rounds:
             self._task = asyncio.create_task(self._make_rosters(), name="rosters of group 0")
         self._changed.set()
 
-        def has_roster(now: Model) -> bool | None:
+        def has_roster(now: ModelRecord) -> bool | None:
             last = next_round(now) - 1
             return True if last > round_ or (last == round_ and not stands_still(now)) else None
 
@@ -100,10 +100,10 @@ class Rounds:
                 await reconciler.until(model, has_roster)
         now, now_ms = self._leader.describe(model=model), self._leader.now_ms()
         begin_with = self._readiness.begin_with(now, member.rank, now_ms)
-        return Answered(now, self._readiness.standing(now, now_ms), begin_with)
+        return ReadyResult(now, self._readiness.standing(now, now_ms), begin_with)
 
     @staticmethod
-    def _check(model: Model, generation: int, round_: int, member: Member) -> None:
+    def _check(model: ModelRecord, generation: int, round_: int, member: Member) -> None:
         if model.spec.mode is not Mode.ROUNDS:
             raise Refusal(Reason.CONFLICT, f"model {model.spec.name!r} is trained in steps, not in rounds")
         if generation != model.generation:
@@ -114,7 +114,7 @@ class Rounds:
             expected = f"at most {next_round(model)}"
             raise invalid("round", expected, round_, reason=Reason.FAR_AHEAD)
 
-    def listed(self, model: ModelId, after_view: int) -> tuple[list[Round], bool]:
+    def listed(self, model: ModelId, after_view: int) -> tuple[list[RoundRecord], bool]:
         """Rounds of later views, in order, and whether there are more."""
         self._leader.require_leadership()
         later = [one for one in self._leader.describe(model=model).rounds if one.view > after_view]
@@ -155,7 +155,7 @@ class Rounds:
         await asyncio.sleep(RETRY_S)
         return 0
 
-    async def _make_again(self, model: Model, roster: SetRoster) -> None:
+    async def _make_again(self, model: ModelRecord, roster: SetRoster) -> None:
         """The groups are told that the roster has ended before another one is made, so that it is known which blocks
         had the round with whom (E7 listed-rounds)."""
         if not stands_still(model):
@@ -172,7 +172,7 @@ class Rounds:
             before |= set(shard.numbers) if whole else blocks_in(reply.ahead)
         await self._leader.commit(replace(roster, view=model.view.number, before=runs_of(before)))
 
-    async def _has_ended(self, model: Model, roster: SetRoster) -> bool:
+    async def _has_ended(self, model: ModelRecord, roster: SetRoster) -> bool:
         """Whether every block has had the round: then nobody is missing, some only have not said so."""
         reconciler = self._leader.require_leadership().reconciler
         question = HoldShard(model=model.model, generation=model.generation, number=0, step=0, check_only=True)

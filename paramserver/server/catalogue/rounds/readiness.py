@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import SetRoster
 from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
-from paramserver.server.catalogue.state import Member, Model, ModelId
+from paramserver.server.catalogue.state import Member, ModelId, ModelRecord
 
 SILENT_MS_MIN = 500
 """A member on a roster that is not heard of for the grace, and at least so long, is lost."""
@@ -23,7 +23,7 @@ STANDS_BY_MS = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class ReadyNotice:
     """A member's word that it is ready."""
 
     round: int
@@ -32,7 +32,7 @@ class Offer:
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class RoundStart:
     """A round that this leader saw first with a roster at `at_ms`, and the one before `after_ms` earlier; 0: it did not
     see that one."""
 
@@ -42,32 +42,32 @@ class Begun:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class RosterProgress:
     """How it stands with the round that has no roster yet. `closes_in_ms` None: too few are ready."""
 
     missing: tuple[int, ...]
     closes_in_ms: int | None
 
 
-class Readiness:
+class RoundReadiness:
     """In one term of group 0's leader. All times in monotonic milliseconds of the host."""
 
     def __init__(self) -> None:
-        self._offers: dict[ModelId, dict[int, Offer]] = {}
+        self._offers: dict[ModelId, dict[int, ReadyNotice]] = {}
         """By rank."""
         self._enough: dict[ModelId, tuple[int, int]] = {}
         """(round, since when enough members are ready for it)."""
         self._view: dict[ModelId, tuple[int, int]] = {}
         """(number of the view, since when its members should be heard of)."""
-        self._begun: dict[ModelId, Begun] = {}
+        self._begun: dict[ModelId, RoundStart] = {}
         """The latest round with a roster."""
         self._over: dict[ModelId, int] = {}
         """The last round that is known to have ended."""
 
-    def ready(self, model: Model, round_: int, member: Member, now_ms: int) -> None:
+    def ready(self, model: ModelRecord, round_: int, member: Member, now_ms: int) -> None:
         if not self._waiting(model, now_ms):  # nobody was heard of, so it was not the others' fault
             self._view[model.model] = model.view.number, now_ms
-        self._offers.setdefault(model.model, {})[member.rank] = Offer(round_, member, now_ms)
+        self._offers.setdefault(model.model, {})[member.rank] = ReadyNotice(round_, member, now_ms)
         self._look(model, now_ms)
 
     def over(self, model: ModelId, round_: int) -> None:
@@ -87,7 +87,7 @@ class Readiness:
         """Those with members that were heard of."""
         return tuple(self._offers)
 
-    def _look(self, model: Model, now_ms: int) -> Mapping[int, Member]:
+    def _look(self, model: ModelRecord, now_ms: int) -> Mapping[int, Member]:
         """Who is ready for the next round."""
         offers = self._offers.setdefault(model.model, {})
         for rank in [rank for rank, offer in offers.items() if not _holds(model, offer.member)]:
@@ -97,7 +97,9 @@ class Readiness:
         if model.rounds:
             before, latest = self._begun.get(model.model), model.rounds[-1].round
             if before is None or before.round != latest:
-                self._begun[model.model] = Begun(latest, now_ms, now_ms - before.at_ms if before is not None else 0)
+                self._begun[model.model] = RoundStart(
+                    latest, now_ms, now_ms - before.at_ms if before is not None else 0
+                )
         round_ = next_round(model)
         ready = {rank: offer.member for rank, offer in offers.items() if offer.round == round_}
         if len(ready) < model.spec.min_workers:
@@ -106,18 +108,18 @@ class Readiness:
             self._enough[model.model] = round_, now_ms
         return ready
 
-    def standing(self, model: Model, now_ms: int) -> Standing:
+    def standing(self, model: ModelRecord, now_ms: int) -> RosterProgress:
         ready: Collection[int] = self._look(model, now_ms)
         if stands_still(model):
             ready = self._waiting(model, now_ms)
         held = [rank for rank, lease in enumerate(model.leases) if lease.held]
         missing = tuple(rank for rank in held if rank not in ready and not self._silent(model, rank))
         if model.model not in self._enough:
-            return Standing(missing, None)
+            return RosterProgress(missing, None)
         left_ms = self._enough[model.model][1] + model.spec.grace_ms - now_ms
-        return Standing(missing, max(0, left_ms) if missing else 0)
+        return RosterProgress(missing, max(0, left_ms) if missing else 0)
 
-    def _silent(self, model: Model, rank: int) -> bool:
+    def _silent(self, model: ModelRecord, rank: int) -> bool:
         """Whether the latest round waited for this member in vain, and nothing was heard of it since. The next one does
         not wait for it then, although its lease may take long to end."""
         if not model.rounds or rank not in model.rounds[-1].late:
@@ -125,7 +127,7 @@ class Readiness:
         offer = self._offers.get(model.model, {}).get(rank)
         return offer is None or offer.heard_ms < self._begun[model.model].at_ms - STANDS_BY_MS
 
-    def begin_with(self, model: Model, rank: int, now_ms: int) -> int:
+    def begin_with(self, model: ModelRecord, rank: int, now_ms: int) -> int:
         """The version with which a member that was late goes in step with the others: that of the latest round, or, if
         they have worked with it for longer than the grace, the one after. It would always be late otherwise. 0: any
         newer one, because the others need it, or do not get there as soon as the last time."""
@@ -150,7 +152,7 @@ class Readiness:
         soon = now_ms - begun.at_ms <= begun.after_ms + grace_ms
         return begun.round + 2 if soon and len(at_work) >= model.spec.min_workers else 0
 
-    def due(self, model: Model, now_ms: int) -> SetRoster | None:
+    def due(self, model: ModelRecord, now_ms: int) -> SetRoster | None:
         """The roster to propose now. One for the round of the present roster is made again without its lost members;
         the caller asks first whether that round has ended."""
         ready = self._look(model, now_ms)
@@ -161,14 +163,14 @@ class Readiness:
             return _roster(model, next_round(model), ready) if closes == 0 else None
         return self._without_lost(model, now_ms)
 
-    def next_ms(self, model: Model, now_ms: int) -> int | None:
+    def next_ms(self, model: ModelRecord, now_ms: int) -> int | None:
         """After so long `due` may have another answer, if nothing is heard meanwhile."""
         ready = self._look(model, now_ms)
         if ready:
             return self.standing(model, now_ms).closes_in_ms
         return _silent_ms(model) // 4 if self._waiting(model, now_ms) else None
 
-    def _waiting(self, model: Model, now_ms: int) -> dict[int, Offer]:
+    def _waiting(self, model: ModelRecord, now_ms: int) -> dict[int, ReadyNotice]:
         """Who was heard of lately, waiting for the end of the round that has a roster."""
         if not model.rounds or self._over.get(model.model, -1) >= model.rounds[-1].round:
             return {}
@@ -180,7 +182,7 @@ class Readiness:
             if offer.round == model.rounds[-1].round and offer.heard_ms > since_ms
         }
 
-    def _without_lost(self, model: Model, now_ms: int) -> SetRoster | None:
+    def _without_lost(self, model: ModelRecord, now_ms: int) -> SetRoster | None:
         waiting = self._waiting(model, now_ms)
         if not waiting or now_ms - self._view[model.model][1] < _silent_ms(model):
             return None
@@ -195,15 +197,15 @@ class Readiness:
         return _roster(model, model.rounds[-1].round, staying)
 
 
-def _silent_ms(model: Model) -> int:
+def _silent_ms(model: ModelRecord) -> int:
     return max(SILENT_MS_MIN, model.spec.grace_ms)
 
 
-def _holds(model: Model, member: Member) -> bool:
+def _holds(model: ModelRecord, member: Member) -> bool:
     lease = model.leases[member.rank]
     return lease.held and lease.epoch == member.lease_epoch
 
 
-def _roster(model: Model, round_: int, members: Mapping[int, Member]) -> SetRoster:
+def _roster(model: ModelRecord, round_: int, members: Mapping[int, Member]) -> SetRoster:
     in_order = tuple(member for _, member in sorted(members.items()))
     return SetRoster(model.model, model.generation, model.view.number, round_, in_order)

@@ -13,27 +13,27 @@ from dataclasses import replace
 from paramserver.common.errors import Reason
 from paramserver.model.spec import WEIGHT_MAX, Mode
 from paramserver.server.catalogue.commands import SetRoster
-from paramserver.server.catalogue.sessions import Answer, refusal
-from paramserver.server.catalogue.state import Model, Round
-from paramserver.wire.protos import View
+from paramserver.server.catalogue.sessions import CommandResult, refusal
+from paramserver.server.catalogue.state import ModelRecord, RoundRecord
+from paramserver.wire.protos import RankView
 
 ROUNDS_KEPT = 1000
 """Of a model, the latest: for who lists them, or runs them again."""
 
 
-def next_round(model: Model) -> int:
+def next_round(model: ModelRecord) -> int:
     """The first one without a roster."""
     first = model.loaded.step if model.loaded is not None else 0
     return max(first, model.rounds[-1].round + 1) if model.rounds else first
 
 
-def stands_still(model: Model) -> bool:
+def stands_still(model: ModelRecord) -> bool:
     """The roster of the latest round has ended, and is to be made again."""
     return bool(model.rounds) and not model.view.weights and model.view.number > model.rounds[-1].view
 
 
-def set_roster(model: Model, command: SetRoster) -> tuple[Model, Answer]:
-    """`Answer.view` is the number of the view that the roster is."""
+def set_roster(model: ModelRecord, command: SetRoster) -> tuple[ModelRecord, CommandResult]:
+    """`CommandResult.view` is the number of the view that the roster is."""
     if model.spec.mode is not Mode.ROUNDS:
         return model, refusal(Reason.INVALID, f"model {model.spec.name!r} has no rounds")
     now = model.view
@@ -45,8 +45,8 @@ def set_roster(model: Model, command: SetRoster) -> tuple[Model, Answer]:
     if again and stands_still(model) is not bool(command.members):
         return model, refusal(Reason.INVALID, f"round {command.round}: its roster ends before it is made again")
     if again and not command.members:
-        view = View(now.number + 1, command.round, (0,) * model.spec.ranks)
-        return replace(model, view=view), Answer(ok=True, value=command.round, view=view.number)
+        view = RankView(now.number + 1, command.round, (0,) * model.spec.ranks)
+        return replace(model, view=view), CommandResult(ok=True, value=command.round, view=view.number)
     epochs, weights = [0] * model.spec.ranks, [0] * model.spec.ranks
     for member in command.members:
         lease = model.leases[member.rank] if member.rank < len(model.leases) else None
@@ -57,8 +57,8 @@ def set_roster(model: Model, command: SetRoster) -> tuple[Model, Answer]:
         epochs[member.rank], weights[member.rank] = member.lease_epoch, member.weight
     if len(command.members) < model.spec.min_workers:
         return model, refusal(Reason.INVALID, f"{len(command.members)} members, at least {model.spec.min_workers}")
-    view = View(now.number + 1, command.round, tuple(epochs), tuple(weights))
+    view = RankView(now.number + 1, command.round, tuple(epochs), tuple(weights))
     late = tuple(rank for rank, lease in enumerate(model.leases) if lease.held and not epochs[rank])
-    made = Round(command.round, view.number, command.members, late, command.before)
+    made = RoundRecord(command.round, view.number, command.members, late, command.before)
     kept = (*model.rounds[1 - ROUNDS_KEPT :], made)
-    return replace(model, view=view, rounds=kept), Answer(ok=True, value=command.round, view=view.number)
+    return replace(model, view=view, rounds=kept), CommandResult(ok=True, value=command.round, view=view.number)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.placement.records import Placement
-from paramserver.server.catalogue.sessions import Answer, refusal
+from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import AccessToken
 
 TOKENS_MAX = 1024
@@ -26,14 +26,14 @@ class RevokeToken:
     token: str
 
 
-def change(placement: Placement, command: AccessToken | RevokeToken) -> tuple[Placement, Answer]:
+def change(placement: Placement, command: AccessToken | RevokeToken) -> tuple[Placement, CommandResult]:
     """Either may come twice."""
     known = placement.tokens.get(command.token)
     if isinstance(command, RevokeToken):
         left = {token: one for token, one in placement.tokens.items() if token != command.token}
-        return (placement if known is None else _with(placement, left)), Answer(ok=True)
+        return (placement if known is None else _with(placement, left)), CommandResult(ok=True)
     if known is not None and known.digest == command.digest:
-        return placement, Answer(ok=True)
+        return placement, CommandResult(ok=True)
     if known is not None:
         return placement, refusal(Reason.ALREADY_EXISTS, f"there is a token {command.token}")
     if len(placement.tokens) >= TOKENS_MAX:
@@ -41,7 +41,7 @@ def change(placement: Placement, command: AccessToken | RevokeToken) -> tuple[Pl
     short = 0 < len(command.token) <= ID_CHARACTERS_MAX and len(command.models) <= PATTERN_CHARACTERS_MAX
     if not short or len(command.digest) != DIGEST_BYTES:
         return placement, refusal(Reason.INVALID, "a token has an id, a digest of 32 bytes, and a pattern of names")
-    return _with(placement, {**placement.tokens, command.token: command}), Answer(ok=True)
+    return _with(placement, {**placement.tokens, command.token: command}), CommandResult(ok=True)
 
 
 def _with(placement: Placement, tokens: dict[str, AccessToken]) -> Placement:

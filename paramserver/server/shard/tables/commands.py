@@ -16,8 +16,8 @@ import struct
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.numerics.norms import NO_NORM, is_norm
-from paramserver.server.shard.commands import FORMAT, HEADER_BYTES, Grouped, UpdateBlock
-from paramserver.server.shard.errors import CommandError
+from paramserver.server.shard.commands import FORMAT, HEADER_BYTES, GroupedFields, UpdateBlock
+from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.masks import from_word, to_word
 from paramserver.wire.frames import PushKind
 from paramserver.wire.table_frames import Bytes
@@ -71,14 +71,14 @@ def encode_rows(command: UpdateRows) -> bytes:
 
 
 def decode_rows(payload: Bytes) -> UpdateRows:
-    """The command; its rows are a view of `payload`. Raises `CommandError`."""
+    """The command; its rows are a view of `payload`. Raises `MalformedCommand`."""
     if len(payload) < HEADER_BYTES or payload[1] != FORMAT:
-        raise CommandError(f"{len(payload)} bytes are not an update of rows in format {FORMAT}")
+        raise MalformedCommand(f"{len(payload)} bytes are not an update of rows in format {FORMAT}")
     _, _, grouped, piece, model, generation, block, step, view, *rest = _HEADER.unpack_from(payload)
     contributors, count, pieces, checksum, plan_bytes, norm, word = rest
     end = len(payload) - plan_bytes
     if end < HEADER_BYTES or piece >= pieces or not is_norm(norm):
-        raise CommandError(f"piece {piece} of {pieces} with the norm {norm} and a plan of {plan_bytes} bytes")
+        raise MalformedCommand(f"piece {piece} of {pieces} with the norm {norm} and a plan of {plan_bytes} bytes")
     plan = bytes(payload[end:])
     return UpdateRows(
         model=model,
@@ -90,7 +90,7 @@ def decode_rows(payload: Bytes) -> UpdateRows:
         contributors=from_word(contributors, word),
         count=count,
         elements=0,
-        grouped=Grouped(plan, norm=norm) if grouped else None,
+        grouped=GroupedFields(plan, norm=norm) if grouped else None,
         piece=piece,
         pieces=pieces,
         checksum=checksum,

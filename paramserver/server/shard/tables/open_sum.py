@@ -20,8 +20,8 @@ from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM, SKIPPED, exact_sum
 from paramserver.numerics.tables.batches import merged, norms
-from paramserver.server.shard.commands import HEADER_BYTES, Buffer, Grouped, UpdateBlock
-from paramserver.server.shard.open_sum import Complete, SumFailure, Summed, check_crc
+from paramserver.server.shard.commands import HEADER_BYTES, Buffer, GroupedFields, UpdateBlock
+from paramserver.server.shard.open_sum import HeaderlessSum, SumCommand, SumFailure, check_crc
 from paramserver.server.shard.state import ShardInfo
 from paramserver.server.shard.tables.commands import UpdateRows, header
 from paramserver.server.shard.tables.shard import buckets_of
@@ -30,15 +30,15 @@ from paramserver.wire.table_frames import Batches, cut, first_non_finite, joined
 
 
 @dataclass(frozen=True, slots=True)
-class SummedRows(Summed):
+class SummedRows(HeaderlessSum):
     """`pieces`: the commands without their headers, each with the CRC32C of its rows."""
 
     pieces: tuple[tuple[Buffer, int], ...] = ()
     plan: bytes = b""
 
-    def complete(self, norm: float = NO_NORM) -> Complete:
+    def complete(self, norm: float = NO_NORM) -> SumCommand:
         if norm == SKIPPED:
-            return Summed.complete(self, norm)
+            return HeaderlessSum.complete(self, norm)
         plan = self.plan
         sizes = [len(buffer) - HEADER_BYTES - len(plan) for buffer, _ in self.pieces]
         crcs = [crc for _, crc in self.pieces]
@@ -51,7 +51,7 @@ class SummedRows(Summed):
             buffer.data[:HEADER_BYTES], buffer.data[HEADER_BYTES + size :] = head, plan
             buffer.flags.writeable = False
             crc = joined_crc32c(crc32c(head), crc, size)
-            entries.append(Complete(buffer.data, joined_crc32c(crc, crc32c(plan), len(plan)) if plan else crc))
+            entries.append(SumCommand(buffer.data, joined_crc32c(crc, crc32c(plan), len(plan)) if plan else crc))
         return replace(entries[0], more=tuple(entries[1:]))
 
 
@@ -79,7 +79,7 @@ class RowSum:
         """The size of a contribution varies, and the stream has limited it before the window is asked."""
         return PAYLOAD_BYTES_MAX
 
-    def take(self, rank: int, frame: PushFrame) -> Summed | SumFailure | None:
+    def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:
         if self.abandoned:
             return None
         with np.errstate(all="ignore"):
@@ -108,12 +108,12 @@ class RowSum:
         self._check_finite(batches, f"rank {rank}", rank)
         return batches
 
-    def _summed(self) -> Summed:
+    def _summed(self) -> HeaderlessSum:
         by_rank, self._arrived = [self._arrived[rank] for rank in self.info.members], {}
         if self._skips:
-            return Summed(self._command(PushKind.SKIP), None, 0, SKIPPED, False)
+            return HeaderlessSum(self._command(PushKind.SKIP), None, 0, SKIPPED, False)
         if all(batch is None for batches in by_rank for batch in batches):
-            return Summed(self._command(PushKind.EMPTY), None, 0, 0.0, False)
+            return HeaderlessSum(self._command(PushKind.EMPTY), None, 0, 0.0, False)
         total = by_rank[0]
         if len(by_rank) > 1:
             by_table = zip(self._tables, zip(*by_rank, strict=True), strict=True)
@@ -162,5 +162,5 @@ class RowSum:
             contributors=info.contributors,
             count=info.count,
             elements=0,
-            grouped=Grouped(self._plan) if info.create.spec.param_groups else None,
+            grouped=GroupedFields(self._plan) if info.create.spec.param_groups else None,
         )

@@ -28,14 +28,14 @@ from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.commands import LoadRows, UpdateBlock
-from paramserver.server.shard.errors import CommandError
-from paramserver.server.shard.state import Published, Shard, ShardInfo
-from paramserver.server.shard.step_state import Steps
+from paramserver.server.shard.errors import MalformedCommand
+from paramserver.server.shard.state import BlockVersion, Shard, ShardInfo
+from paramserver.server.shard.step_state import StepState
 from paramserver.server.shard.tables.alarms import warnings_of
 from paramserver.server.shard.tables.commands import UpdateRows, decode_rows, encode_rows
 from paramserver.server.shard.tables.store import snapshots
-from paramserver.server.shard.tables.store.row_store import RowStore, StepGone, View, ViewLost
-from paramserver.wire.protos import View as RankView
+from paramserver.server.shard.tables.store.row_store import PartView, RowStore, StepGone, ViewLost
+from paramserver.wire.protos import RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
 
 _COUNT = struct.Struct("<I")
@@ -61,12 +61,12 @@ class TableShard(Shard):
         self._buckets = buckets_of(info)
         self.stores: tuple[RowStore, ...] = ()
         """In the order of the spec's tables."""
-        self.pinned_views: tuple[View, ...] = ()
+        self.pinned_views: tuple[PartView, ...] = ()
         """The stores at the pinned version, or at the one before until they reach it. Snapshots leave them out, so a
         replica that was restored past the pin has none."""
         self._pieces: dict[int, dict[int, UpdateRows]] = {}
         """The pieces of each unfinished update, by `_sender`."""
-        self._lent: list[View] = []
+        self._lent: list[PartView] = []
         self._start_over(0)
 
     # --- initial rows
@@ -80,7 +80,7 @@ class TableShard(Shard):
     def load_rows(self, command: LoadRows) -> None:
         tables = self.info.create.spec.tables
         if command.table >= len(tables):
-            raise CommandError(f"the model has no table at position {command.table}")
+            raise MalformedCommand(f"the model has no table at position {command.table}")
         try:
             page = Page.decode(tables[command.table], joined([command.page]))
             ticks = tuple(np.frombuffer(command.clocks, "<u8").tolist())
@@ -91,7 +91,7 @@ class TableShard(Shard):
                 self._start_over(command.epoch, ticks)
             self.stores[command.table].load(page)
         except ValueError as error:
-            raise CommandError(f"initial rows of table {tables[command.table].name!r}: {error}") from None
+            raise MalformedCommand(f"initial rows of table {tables[command.table].name!r}: {error}") from None
 
     def open(self, epoch: int) -> None:
         if epoch != self.private[self._part].initial_epoch:
@@ -105,7 +105,7 @@ class TableShard(Shard):
         try:
             spec = grown(create.spec, max_rows)
         except ValueError as error:
-            raise CommandError(str(error)) from None
+            raise MalformedCommand(str(error)) from None
         # Any other shard stays readable for older servers.
         if spec != create.spec or any(table.has_revised_rules for table in spec.tables):
             for store, table in zip(self.stores, spec.tables, strict=True):
@@ -121,11 +121,11 @@ class TableShard(Shard):
 
     # --- steps
 
-    def update(self, index: int, command: UpdateBlock) -> Published:
+    def update(self, index: int, command: UpdateBlock) -> BlockVersion:
         if index != self._part:
             return super().update(index, command)
         if not isinstance(command, UpdateRows):
-            raise CommandError("a gradient of a part without rows")
+            raise MalformedCommand("a gradient of a part without rows")
         sender = self._sender(command.contributors)
         pieces = self._pieces.pop(sender, {})
         if any(kept.update_id != command.update_id for kept in list(pieces.values())[:1]):
@@ -154,12 +154,12 @@ class TableShard(Shard):
         super().set_view(view)
 
     def apply_rows(self, command: UpdateRows, rows: Sequence[Bytes]) -> None:
-        """Advance every store by one step. Raises `CommandError` before any change."""
+        """Advance every store by one step. Raises `MalformedCommand` before any change."""
         spec = self.info.create.spec
         try:
             plan, batches = decode_plan(command.plan, spec), unpack_pieces(spec.tables, self._buckets, rows)
         except (Refusal, ValueError) as error:
-            raise CommandError(str(error)) from None
+            raise MalformedCommand(str(error)) from None
         divisor = float(self.info.divisor)
         if plan.max_grad_norm is not None and command.norm >= 0:
             divisor *= clip_divisor(command.norm, plan.max_grad_norm)
@@ -170,7 +170,7 @@ class TableShard(Shard):
             else:
                 store.apply(batch, divisor, rate)
 
-    def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> Published:
+    def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> BlockVersion:
         if index != self._part:
             return super().pass_over(index, norm, contributors)
         self._pieces.pop(self._sender(contributors), None)
@@ -178,7 +178,7 @@ class TableShard(Shard):
             store.skip()
         return self._next_version(norm, contributors)
 
-    def _next_version(self, norm: float | None, contributors: int) -> Published:
+    def _next_version(self, norm: float | None, contributors: int) -> BlockVersion:
         self._keep_pinned(self.info.steps)  # first, so that a reader that sees the version finds its views
         return super().pass_over(self._part, norm, contributors)
 
@@ -194,11 +194,11 @@ class TableShard(Shard):
 
     # --- pins and reads
 
-    def set_steps(self, steps: Steps) -> None:
+    def set_steps(self, steps: StepState) -> None:
         self._keep_pinned(steps)
         super().set_steps(steps)
 
-    def _keep_pinned(self, steps: Steps) -> None:
+    def _keep_pinned(self, steps: StepState) -> None:
         """Keep the views that the pin needs (R4 pinned-step), and close all others."""
         step, views = self.stores[0].step, self.pinned_views
         if self._asynchronous:  # the pin keeps the rows as they are when it arrives (Y4 one-moment)
@@ -276,7 +276,7 @@ def _corrupt(stores: Sequence[RowStore], spill: Path | None) -> str:
     return ""
 
 
-def _dump(views: Sequence[View], pieces: Sequence[UpdateRows]) -> Iterator[Bytes]:
+def _dump(views: Sequence[PartView], pieces: Sequence[UpdateRows]) -> Iterator[Bytes]:
     try:
         for view in views:
             yield from (memoryview(chunk) for chunk in snapshots.dump(view))

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paramserver.worker.adapters.pytorch.collectives import NAME, unsupported
-from paramserver.worker.adapters.pytorch.collectives.exchange import Exchange, check_size
+from paramserver.worker.adapters.pytorch.collectives.exchange import CollectiveExchange, check_size
 from paramserver.worker.adapters.pytorch.settings import RESTART_TIMEOUT_S
 from paramserver.worker.api import model_steps
 from paramserver.worker.environment import LAUNCH, rank_from_environment
@@ -32,7 +32,7 @@ _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "BXOR": torch.bitwise_xor,
 }
 
-_exchanges: dict[tuple[str, int], Exchange] = {}
+_exchanges: dict[tuple[str, int], CollectiveExchange] = {}
 """By launch and rank. The calls are counted across `destroy_process_group`, so that none gets an earlier value."""
 
 
@@ -61,7 +61,7 @@ def _rejects(what: str) -> Callable[..., NoReturn]:
 class ServerGroup(dist.ProcessGroup):
     """The method names are those that `torch.distributed` calls. Each call is complete when it returns."""
 
-    def __init__(self, rank: int, size: int, exchange: Exchange | None) -> None:
+    def __init__(self, rank: int, size: int, exchange: CollectiveExchange | None) -> None:
         """`exchange` is None for a group of only some ranks."""
         super().__init__(rank, size)
         self.exchange = exchange
@@ -179,7 +179,7 @@ def _create(options: Any, _: Any) -> ServerGroup:
             f'the "{NAME}" backend of torch.distributed needs {LAUNCH}, which is not set',
             "start the script with `paramserver launch`, and without --process-group",
         )
-    exchange = _exchanges.setdefault((launch, rank), Exchange(launch, rank, size))
+    exchange = _exchanges.setdefault((launch, rank), CollectiveExchange(launch, rank, size))
     default = options.timeout == dist.constants.default_pg_timeout
     exchange.timeout = RESTART_TIMEOUT_S if default else options.timeout / timedelta(seconds=1)
     if _observe not in model_steps.observers:
@@ -187,7 +187,7 @@ def _create(options: Any, _: Any) -> ServerGroup:
     return ServerGroup(rank, size, exchange)
 
 
-def _observe(event: str, steps: model_steps.Steps, number: int) -> None:
+def _observe(event: str, steps: model_steps.ModelSteps, number: int) -> None:
     if isinstance(world := dist.group.WORLD, ServerGroup) and world.exchange is not None:
         world.exchange.observe(event, steps, number)
 

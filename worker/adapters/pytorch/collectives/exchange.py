@@ -29,7 +29,7 @@ from paramserver.worker.api import plain_data
 from paramserver.worker.api.client import Client, connect
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.model_gather import gather_once
-from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.api.model_steps import ModelSteps
 from paramserver.worker.environment import SESSION
 from paramserver.worker.errors import (
     DeadlineExceeded,
@@ -83,7 +83,7 @@ def _call_site() -> dict[str, str]:
     return {"site": _digest(ascii(lines).encode()), "code": _digest(ascii(texts).encode())}
 
 
-class Exchange:
+class CollectiveExchange:
     """The collective calls of one rank in one launch. It connects when it is first used, also after `close`."""
 
     def __init__(self, launch: str, rank: int, ranks: int) -> None:
@@ -101,7 +101,7 @@ class Exchange:
             self._client, self._models = None, {}
             self._closing.close()
 
-    def observe(self, event: str, steps: Steps, number: int) -> None:
+    def observe(self, event: str, steps: ModelSteps, number: int) -> None:
         """Follow an event of `model_steps.observers`."""
         spec = steps.description.spec
         if event == "push":
@@ -220,7 +220,7 @@ class Exchange:
             self._models[name] = model
         return self._models[name]
 
-    def _check_not_ambiguous(self, steps: Steps) -> None:
+    def _check_not_ambiguous(self, steps: ModelSteps) -> None:
         index = [one for one in steps.get_record(0, "", 0, self.timeout)[1] if one.key == _AMBIGUOUS]
         if index and (record := steps.get_record(0, _AMBIGUOUS, index[0].rank, self.timeout)[0]) is not None:
             raise FailedPrecondition(plain_data.loads(record.value))

@@ -16,7 +16,7 @@ import hashlib
 from collections import Counter
 from dataclasses import dataclass
 
-from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.api.model_steps import ModelSteps
 
 EPOCHS_SUFFIX = ".epochs"
 MARK_STEPS = (
@@ -32,7 +32,7 @@ class Ambiguous(Exception):
 class Place:
     key: str
     description: str
-    steps: Steps | None = None
+    steps: ModelSteps | None = None
     """The trained model, for a call in a step."""
     step: int = 0
     model: str | None = None
@@ -50,7 +50,7 @@ class Places:
         """The call sites that were used outside the steps."""
         self._unmarked = False
         """Whether a step was made that had no beginning."""
-        self._explicit: Steps | None = None
+        self._explicit: ModelSteps | None = None
         """The model whose loop marks the beginnings of its steps, so that fetching a batch does not."""
         self._early = False
         """Whether a call was made between the first fetch and the first marked beginning."""
@@ -59,7 +59,7 @@ class Places:
     def in_set_up(self) -> bool:
         return self._section is _SET_UP
 
-    def observe(self, event: str, steps: Steps, number: int) -> None:
+    def observe(self, event: str, steps: ModelSteps, number: int) -> None:
         """Follow an event of `model_steps.observers`."""
         section, name = self._section, steps.description.spec.name
         if event == "push":

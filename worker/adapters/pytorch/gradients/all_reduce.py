@@ -20,7 +20,7 @@ from paramserver.model.spec import TensorSpec
 from paramserver.numerics.optimizers import Replace
 from paramserver.worker.adapters.pytorch.connection import once_free
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.weights.staging import Upload
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
@@ -72,7 +72,7 @@ class AllReduce:
         self,
         client: Client,
         model: Model,
-        weights: Weights,
+        weights: ModuleWeights,
         options: Mapping[str, Any],
         *,
         overlap: bool,

@@ -22,13 +22,13 @@ import torch
 from paramserver.common.listing import listed
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.wire.frames import PushKind
-from paramserver.worker.adapters.pytorch.settings import Settings
-from paramserver.worker.adapters.pytorch.state.followers import Follower
+from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
+from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.tables import ModuleTables
 from paramserver.worker.adapters.pytorch.weights import staging
 from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint, differing, fingerprint, fingerprints
-from paramserver.worker.api.model_steps import Handover, SelectedWeights, Steps
+from paramserver.worker.api.model_steps import Handover, ModelSteps, SelectedWeights
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.types.tensors import Tensors
@@ -62,13 +62,13 @@ class _Bucket:
     size: int = 0
 
 
-class Gradients:
+class GradientCollector:
     def __init__(
         self,
-        steps: Steps,
+        steps: ModelSteps,
         parameters: Mapping[str, torch.nn.Parameter],
         tables: ModuleTables,
-        settings: Settings,
+        settings: OptimizerSettings,
         out: SelectedWeights,
         *,
         watch: bool,
@@ -89,7 +89,7 @@ class Gradients:
         """The fingerprints of the gradients in `_seen`, except those that are still in a bucket."""
         self._buckets: dict[Any, _Bucket] = {}
         """By stream."""
-        self._receiver = staging.Receiver()
+        self._receiver = staging.HostCopier()
         self._queued: set[int] = set()
         """The backward passes whose end is awaited."""
         self._buffer: Tensors | None = None
@@ -109,7 +109,7 @@ class Gradients:
         """The step is computed again after a restart, although the servers have applied it."""
         self.scale_lost = False
         """A GradScaler's step failed, so the gradients may or may not be unscaled."""
-        self.tracker: Tracker | Follower | None = None
+        self.tracker: Tracker | SecondaryOptimizer | None = None
         self._sent_with: Any = None
         """The settings with which the step is being sent early."""
         self._register()

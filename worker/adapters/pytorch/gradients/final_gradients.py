@@ -9,7 +9,7 @@ import torch
 
 from paramserver.worker.adapters.pytorch.gradients.collector import CHANGED
 from paramserver.worker.adapters.pytorch.process_group import local_part
-from paramserver.worker.adapters.pytorch.state.followers import Follower
+from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.weights.fingerprint import Fingerprint, differing, fingerprints
 from paramserver.worker.errors import FailedPrecondition
@@ -19,7 +19,7 @@ class FinalGradients:
     def __init__(self, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool) -> None:
         """`watch`: whether to reject changes."""
         self._parameters, self._watch = parameters, watch
-        self.tracker: Tracker | Follower | None = None
+        self.tracker: Tracker | SecondaryOptimizer | None = None
         self._seen: dict[str, tuple[int, Fingerprint]] = {}
         self._backward = -1
         self._hooks: dict[str, Any] = {}

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch.gradients.collector import Gradients, Scaling
+from paramserver.worker.adapters.pytorch.gradients.collector import GradientCollector, Scaling
 from paramserver.worker.adapters.pytorch.weights.fingerprint import differing
 from paramserver.worker.adapters.pytorch.weights.staging import Upload
 from paramserver.worker.api.model_steps import Handover
@@ -34,9 +34,9 @@ GATHER = (
 )
 
 
-class MeanGradients(Gradients):
+class MeanGradients(GradientCollector):
     def __init__(self, *given: Any, prepare: Callable[[], None], timeout: float | None, **options: Any) -> None:
-        """`prepare` is called before a step is sent. `Gradients` documents the other arguments."""
+        """`prepare` is called before a step is sent. `GradientCollector` documents the other arguments."""
         self._before_hooks: dict[str, Any] = {}
         super().__init__(*given, **options)
         self._prepare, self._timeout = prepare, timeout

@@ -40,7 +40,7 @@ class _Segment(NamedTuple):
     """Where it has them if it is a holder."""
 
 
-class Exchange:
+class ShareExchange:
     """All processes make the same calls, with the same names in the same order."""
 
     def __init__(

@@ -8,10 +8,10 @@ from typing import Any
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker.adapters.pytorch.state.tracking import KEY, Tracker, log
 from paramserver.worker.api import plain_data
-from paramserver.worker.api.group import Group
+from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.model_gather import Gathered
-from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.api.model_steps import ModelSteps
 from paramserver.worker.errors import FailedPrecondition
 
 
@@ -19,7 +19,7 @@ class GroupModel:
     """`name`, `rank`, `step`, `grad_norm` and `skipped` are the same in all processes, and all of them call `steps` and
     `gather`. The rest of `Model` exists only in the first process."""
 
-    def __init__(self, group: Group, model: Model | None, between_steps: Callable[[], None]) -> None:
+    def __init__(self, group: WorkerGroup, model: Model | None, between_steps: Callable[[], None]) -> None:
         self._group, self._model, self._between_steps = group, model, between_steps
         self.name, self.rank, self.ranks = group.decide(
             lambda: (self.real.name, self.real.rank or 0, self.real.spec.ranks)
@@ -71,12 +71,12 @@ class GroupModel:
 class GroupTracker(Tracker):
     """Stores the states of all processes as one record of the group's rank."""
 
-    def __init__(self, group: Group, model: GroupModel, *arguments: Any) -> None:
+    def __init__(self, group: WorkerGroup, model: GroupModel, *arguments: Any) -> None:
         self._group, self._shared = group, model
         super().__init__(model, *arguments)  # type: ignore[arg-type]
 
     @property
-    def _steps(self) -> Steps:
+    def _steps(self) -> ModelSteps:
         return steps_of(self._shared.real)
 
     def find(self) -> tuple[int, dict[str, Any]] | None:

@@ -16,12 +16,12 @@ import torch
 from paramserver.model.spec import TensorSpec
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.types import Flat
-from paramserver.worker.adapters.pytorch.groups.exchange import Exchange
+from paramserver.worker.adapters.pytorch.groups.exchange import ShareExchange
 from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.adapters.pytorch.process_group import TorchGroup, local_part, reshard
 from paramserver.worker.adapters.pytorch.weights import frozen
-from paramserver.worker.adapters.pytorch.weights.changes import Changes
-from paramserver.worker.adapters.pytorch.weights.module_weights import DTYPES, Weights, _as_float32
+from paramserver.worker.adapters.pytorch.weights.changes import ChangeDetector
+from paramserver.worker.adapters.pytorch.weights.module_weights import DTYPES, ModuleWeights, _as_float32
 from paramserver.worker.adapters.pytorch.weights.transfer import CODECS, MIXED_BYTES_MIN
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.shares.share import Share
@@ -55,7 +55,7 @@ class GroupWeights:
         """Those of the optimizer."""
         self._local: list[str] = []
         """The frozen parameters that the servers do not store."""
-        self._changes = Changes(tensors.__getitem__)
+        self._changes = ChangeDetector(tensors.__getitem__)
         self._changes.accept(tensors)
         self._found: set[str] = set()
         """The tensors that some process has changed since `copy_in`."""
@@ -86,14 +86,14 @@ class GroupWeights:
         stored = {name: hollow(name) for name in tensors if name not in local}
         module = module_of((one, tensor) for name, tensor in stored.items() for one in (name, *tensors.aliases[name]))
         groups = [{"params": [stored[name] for name in names if name in stored]} for names in self._grouped]
-        with contextlib.closing(Weights(module, groups)) as weights:
+        with contextlib.closing(ModuleWeights(module, groups)) as weights:
             return weights.specs()
 
     def values(self, share: Share) -> Flat:
         """This process's share of all tensors. Raises InvalidArgument for values that float32 cannot hold."""
         self._group.collect(lambda: self._check_types(share.places))
         values = share.new()
-        Exchange(self._group, self._tensors, share).read(share.split(values))
+        ShareExchange(self._group, self._tensors, share).read(share.split(values))
         return values
 
     def _check_types(self, names: Iterable[str]) -> None:
@@ -104,7 +104,7 @@ class GroupWeights:
     def attach(self, steps: SharedSteps, options: Mapping[str, Any]) -> None:
         """`options`: those that the model was opened with."""
         share = steps.share
-        self._exchange = Exchange(self._group, self._tensors, share)
+        self._exchange = ShareExchange(self._group, self._tensors, share)
         self._gradients, self._weights = share.split(steps.gradient), share.split(steps.weights)
         self._names = [share.names_in(block) for block in range(share.layout.blocks)]
         self._narrows = "codec" not in options and options.get("clip_norm") is None  # clipping scales in float32
@@ -128,7 +128,7 @@ class GroupWeights:
     # --- changes outside a step
 
     def tensor(self, name: str) -> torch.Tensor:
-        """As `Weights.tensor`, of the values that this process holds."""
+        """As `ModuleWeights.tensor`, of the values that this process holds."""
         return local_part(self._tensors[name])
 
     def whole(self, name: str) -> torch.Tensor | None:
@@ -139,7 +139,7 @@ class GroupWeights:
         return self._changes.among(self._tensors.buffers)
 
     def changed(self) -> tuple[list[str], list[str]]:
-        """As `Weights.changed`, for the changes of any process."""
+        """As `ModuleWeights.changed`, for the changes of any process."""
         tensors = self._tensors
 
         def own() -> list[str]:

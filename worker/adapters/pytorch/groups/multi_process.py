@@ -22,7 +22,7 @@ from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.wire.records import Record
 from paramserver.worker.adapters.pytorch import run_facts
-from paramserver.worker.adapters.pytorch.connection import Connection
+from paramserver.worker.adapters.pytorch.connection import OptimizerClient
 from paramserver.worker.adapters.pytorch.gradients.collector import Scaling
 from paramserver.worker.adapters.pytorch.gradients.final_gradients import FinalGradients
 from paramserver.worker.adapters.pytorch.groups.group_model import GroupModel, GroupTracker
@@ -31,7 +31,7 @@ from paramserver.worker.adapters.pytorch.hyperparameters import to_torch
 from paramserver.worker.adapters.pytorch.module_tensors import ModuleTensors
 from paramserver.worker.adapters.pytorch.participant import Participant
 from paramserver.worker.adapters.pytorch.process_group import ProcessGroup, TorchGroup, group_of, is_sharded, local_part
-from paramserver.worker.adapters.pytorch.settings import Settings
+from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.weights import frozen, loading
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
@@ -121,7 +121,7 @@ class MultiProcess(Participant):
         tensors = ModuleTensors(module, "training with DDP, FSDP2 or a process group")
         if isinstance(optimizer, OptimizerSpec):
             optimizer = to_torch(optimizer, list(tensors.parameters.values()))
-        self.settings = Settings(owner, optimizer, options.get("unused"))
+        self.settings = OptimizerSettings(owner, optimizer, options.get("unused"))
         self._wrappers = [one for one in module.modules() if isinstance(one, DistributedDataParallel)]
         self._group = group = group_of(tensors.parameters, self._wrappers, process_group)
         self._averages = not self._wrappers and not any(map(is_sharded, tensors.parameters.values()))
@@ -169,7 +169,7 @@ class MultiProcess(Participant):
             raise InvalidArgument("a process group cannot train embedding tables", "make each process a rank")
 
         def connect() -> list[str]:
-            connection = Connection(servers, timeout, self.settings.TIMEOUT_S)
+            connection = OptimizerClient(servers, timeout, self.settings.TIMEOUT_S)
             undo.callback(connection.close)
             clients.append(connection.client)
             return frozen.local_names(connection.client, name, weights.frozen(), store_frozen, timeout)

@@ -26,7 +26,7 @@ class RecordKeeper(Protocol):
 
     model: Model
     state: OptimizerState
-    followers: list[Follower]
+    followers: list[SecondaryOptimizer]
     begun: bool
     beginning: Any
 
@@ -36,11 +36,11 @@ class RecordKeeper(Protocol):
     def epochs(self, count: int) -> Iterator[int]: ...
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]: ...
     def scalers(self) -> list[Any]: ...
-    def track_for(self, follower: Follower, objects: Mapping[str, Any]) -> None: ...
-    def before_step_of(self, follower: Follower) -> None: ...
+    def track_for(self, follower: SecondaryOptimizer, objects: Mapping[str, Any]) -> None: ...
+    def before_step_of(self, follower: SecondaryOptimizer) -> None: ...
 
 
-class Follower:
+class SecondaryOptimizer:
     """Takes the place of a `Tracker` for an optimizer whose state is in another optimizer's records."""
 
     def __init__(

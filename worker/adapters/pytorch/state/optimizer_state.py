@@ -9,7 +9,7 @@ import torch
 
 from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker.adapters.pytorch.state.stateful import Tracked, TrackedLoader
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api import plain_data
 from paramserver.worker.errors import FailedPrecondition
 
@@ -17,7 +17,7 @@ _FIXED_KEYS = ("params", "param_names")
 
 
 class OptimizerState:
-    def __init__(self, weights: Weights, groups: list[dict[str, Any]]) -> None:
+    def __init__(self, weights: ModuleWeights, groups: list[dict[str, Any]]) -> None:
         self._weights = weights
         self._groups = groups
         self.objects: dict[str, Tracked] = {}

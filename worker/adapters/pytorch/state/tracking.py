@@ -23,14 +23,14 @@ from paramserver.common.checksum import digest
 from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker.adapters.pytorch import collectives
-from paramserver.worker.adapters.pytorch.state.followers import Follower
+from paramserver.worker.adapters.pytorch.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.state.optimizer_state import OptimizerState
 from paramserver.worker.adapters.pytorch.state.random_state import exists, moves_between, random_state, set_random_state
 from paramserver.worker.adapters.pytorch.state.stateful import TrackedLoader
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.model_steps import Steps
+from paramserver.worker.api.model_steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition
 
@@ -47,7 +47,7 @@ class Tracker:
     def __init__(
         self,
         model: Model,
-        weights: Weights,
+        weights: ModuleWeights,
         groups: list[dict[str, Any]],
         objects: Mapping[str, Any],
         timeout: float | None,
@@ -63,14 +63,14 @@ class Tracker:
         self.beginning = beginning
         self.state = OptimizerState(weights, groups)
         self.state.track(objects, self._fetch)
-        self.followers: list[Follower] = []
+        self.followers: list[SecondaryOptimizer] = []
         self.begun = False
         """Whether the loop has begun. Later optimizers cannot become followers."""
         self.superseded_by: str | None = None
         """The model of a later optimizer with records of its own."""
-        self._early: set[Follower] | None = None
+        self._early: set[SecondaryOptimizer] | None = None
         """The followers that stepped before this optimizer's first step; None until that step."""
-        self._followed: dict[Follower, bool] = {}
+        self._followed: dict[SecondaryOptimizer, bool] = {}
         """The followers that have stepped since the beginning, and whether a batch was fetched afterwards."""
         self._epoch = 0
         self._counts_epochs = False
@@ -93,7 +93,7 @@ class Tracker:
         """The digest of the sources as `track()` has left them, until the loop begins."""
 
     @property
-    def _steps(self) -> Steps:
+    def _steps(self) -> ModelSteps:
         return steps_of(self.model)
 
     @property
@@ -177,7 +177,7 @@ class Tracker:
         self._resumed = state
         self._restore()
 
-    def add(self, follower: Follower) -> None:
+    def add(self, follower: SecondaryOptimizer) -> None:
         """Include another optimizer in the records, and take it back to its recorded step."""
         self.followers.append(follower)
         try:
@@ -187,13 +187,13 @@ class Tracker:
             raise
         self._restore()
 
-    def track_for(self, follower: Follower, objects: Mapping[str, Any]) -> None:
+    def track_for(self, follower: SecondaryOptimizer, objects: Mapping[str, Any]) -> None:
         """The `track()` of a follower."""
         follower.state.track(objects, self._fetch)
         self._check_names([follower])
         self._restore()
 
-    def _check_names(self, followers: list[Follower]) -> None:
+    def _check_names(self, followers: list[SecondaryOptimizer]) -> None:
         for follower in followers if self._resumed is not None else ():
             if (part := follower.find(self._resumed or {})) is not None:
                 follower.state.check_names(part, follower.model.name)
@@ -367,7 +367,7 @@ class Tracker:
         cause = f"with several optimizers, a restart could not find where step {model.step} of {model.name!r} begins"
         return FailedPrecondition(cause, _ONE_STEP)
 
-    def before_step_of(self, follower: Follower) -> None:
+    def before_step_of(self, follower: SecondaryOptimizer) -> None:
         """Wait until a record is durable from which a restart repeats this step of the follower."""
         if not self.begun:
             raise self._no_beginning(follower.model)

@@ -31,7 +31,7 @@ class _Glance(NamedTuple):
     sample: Fingerprint
 
 
-class Changes:
+class ChangeDetector:
     def __init__(self, tensor: Callable[[str], torch.Tensor]) -> None:
         """`tensor` looks up a name. A module may replace a tensor with another."""
         self._tensor = tensor

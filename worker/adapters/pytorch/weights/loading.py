@@ -17,7 +17,7 @@ import numpy.typing as npt
 from paramserver.common.checksum import digest
 from paramserver.model.spec import Mode
 from paramserver.wire.records import Record
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
@@ -39,7 +39,7 @@ def changed_error(names: list[str], step: int) -> FailedPrecondition:
     )
 
 
-def were_loaded_before(model: Model, weights: Weights, names: list[str], timeout: float | None) -> bool:
+def were_loaded_before(model: Model, weights: ModuleWeights, names: list[str], timeout: float | None) -> bool:
     """Whether these parameters have the values that were loaded before the model's first step, or only another type."""
     if not (names := [name for name in names if not weights.was_converted(name)]):
         return True
@@ -51,7 +51,7 @@ def digest_of(name: str, values: npt.NDArray[np.float32]) -> bytes:
     return digest([name.encode(), np.ascontiguousarray(values).reshape(-1).data.cast("B")])
 
 
-def make_initial(client: Client, model: Model, weights: Weights, timeout: float | None) -> None:
+def make_initial(client: Client, model: Model, weights: ModuleWeights, timeout: float | None) -> None:
     """Replace the initial weights of a model that has made no step. Every rank calls this, and the lowest one loads.
 
     Raises:
@@ -90,7 +90,7 @@ def different(cause: str) -> FailedPrecondition:
     return FailedPrecondition(cause, "load the same weights on every rank, or load them before creating the optimizer")
 
 
-def _load(model: Model, weights: Weights, timeout: float | None) -> Description:
+def _load(model: Model, weights: ModuleWeights, timeout: float | None) -> Description:
     steps = steps_of(model)
     layout, values = steps.layout, weights.values()
     checkpoint = Checkpoint(

@@ -20,7 +20,7 @@ import torch
 from paramserver.common.listing import listed
 from paramserver.model.spec import TensorSpec
 from paramserver.worker.adapters.pytorch.process_group import is_sharded
-from paramserver.worker.adapters.pytorch.weights.changes import Changes
+from paramserver.worker.adapters.pytorch.weights.changes import ChangeDetector
 from paramserver.worker.adapters.pytorch.weights.frozen import not_stored_error
 from paramserver.worker.adapters.pytorch.weights.staging import Upload, to_host
 from paramserver.worker.device.arrays import check_plain
@@ -30,10 +30,10 @@ DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """Types that parameters may have. The servers keep float32; half-precision parameters are rounded copies of that."""
 EXPECTED = "expected a module, or net.named_parameters(): pairs of name and tensor"
 
-_open: weakref.WeakSet[Weights] = weakref.WeakSet()
+_open: weakref.WeakSet[ModuleWeights] = weakref.WeakSet()
 
 
-class Weights:
+class ModuleWeights:
     def __init__(
         self, source: Any, groups: Sequence[Mapping[str, Any]] | None = None, tables: Sequence[torch.Tensor] = ()
     ) -> None:
@@ -73,7 +73,7 @@ class Weights:
         self._ids = frozenset(map(id, self.parameters.values()))
         self.local: dict[str, torch.Tensor] = {}
         """The frozen parameters that the servers do not store."""
-        self.changes = Changes(self.tensor)
+        self.changes = ChangeDetector(self.tensor)
         self._first_types = {name: one.dtype for name, one in self.parameters.items()}
         self._copied: Mapping[str, torch.Tensor] = {}
         """The servers' values that `copy_in` was given."""

@@ -102,7 +102,7 @@ def to_host(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     return found
 
 
-class Receiver:
+class HostCopier:
     """Copies tensors to the host while the caller continues. A thread waits for each bucket in turn."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ import torch
 
 from paramserver.common.checksum import crc32c
 from paramserver.numerics.codecs import Codec
-from paramserver.worker.adapters.pytorch.weights.module_weights import Weights
+from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.model_steps import SelectedWeights
 from paramserver.worker.push.control import NO_CHECKSUM, Selection
@@ -27,8 +27,8 @@ MIXED_BYTES_MIN = 8 << 20
 this many bytes to be worth that round trip."""
 
 
-class Transfer:
-    def __init__(self, model: Model, weights: Weights, options: Mapping[str, Any], timeout: float | None) -> None:
+class WeightTransfer:
+    def __init__(self, model: Model, weights: ModuleWeights, options: Mapping[str, Any], timeout: float | None) -> None:
         """Pull the weights and copy them into the module. `options`: those that the model was opened with."""
         self._steps = steps = steps_of(model)
         self._weights = weights

@@ -26,7 +26,7 @@ from paramserver.numerics.tables.keys import (
     mixed,
     taken,
 )
-from paramserver.numerics.tables.optimizers import Rule, updated
+from paramserver.numerics.tables.optimizers import RowUpdateRule, updated
 from paramserver.numerics.tables.pages import STEP
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
@@ -122,7 +122,9 @@ class RowArrays:
         as_items(out)[:] = as_items(self.values[:, : self.spec.dim])[np.maximum(rows, 0)]
         as_items(out)[missing] = as_items(initial_rows(self.spec, hashes[missing]))
 
-    def update(self, rule: Rule, step: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat) -> None:
+    def update(
+        self, rule: RowUpdateRule, step: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat
+    ) -> None:
         """Update distinct rows. `before` receives their old values, or only initial weights where the row is -1."""
         if kernels.native is not None:
             self._account(kernels.native.rows_update(self._native, rule, step, rows, hashes, gradients, before))

@@ -17,7 +17,7 @@ from typing import Self
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.numerics.tables.batches import Batch
+from paramserver.numerics.tables.batches import RowGradients
 from paramserver.numerics.tables.keys import (
     HASH,
     HASHES_END,
@@ -37,22 +37,22 @@ from paramserver.server.shard.tables.store.arrays import FREE, RowArrays, finger
 from paramserver.server.shard.tables.store.expiry import EvictionLog, Expiry
 from paramserver.server.shard.tables.store.frozen import FrozenRows
 from paramserver.server.shard.tables.store.state import (
-    Counters,
     OldRows,
     OldWeights,
+    PartCounters,
     StepGone,
     Undo,
     ViewLost,
     digest_of,
 )
 
-__all__ = ["Counters", "RowStore", "StepGone", "View", "ViewLost"]
+__all__ = ["PartCounters", "PartView", "RowStore", "StepGone", "ViewLost"]
 
 
 # A view: one part of a table at one step, for snapshots, checkpoints and readers, while training continues.
 #
-# Pages list rows in the order of their hashes, so they are the same on every replica and a reader can resume on another.
-# A view needs up to 24 bytes per row and `frozen.MEMORY_BYTES`, plus a copy of the admission filter.
+# Pages list rows in the order of their hashes, so they are the same on every replica and a reader can resume on
+# another. A view needs up to 24 bytes per row and `frozen.MEMORY_BYTES`, plus a copy of the admission filter.
 
 
 _SCAN_ROWS = 1 << 17
@@ -85,7 +85,7 @@ class _Order:
         return known[1:]
 
 
-class View:
+class PartView:
     """Created by `RowStore.view`. Any thread may read it. Reads raise ViewLost once it is closed or lost."""
 
     def __init__(self, store: RowStore, spill: Path | None) -> None:
@@ -264,7 +264,7 @@ class RowStore:
         self.revised = revised
         self.step = step
         """The next step to apply, which is the version of the rows."""
-        self.counters = Counters()
+        self.counters = PartCounters()
         self.rejecting = False
         """Whether the last update dropped a key for lack of room. It is not replicated."""
         self.arrays = RowArrays(spec, capacity)
@@ -273,9 +273,9 @@ class RowStore:
         self.previous: tuple[OldWeights, ...] | None = None
         """What the last step changed, or None before the first step."""
         self.lock = threading.Lock()
-        self.views: list[View] = []
+        self.views: list[PartView] = []
         self._undo: Undo | None = None
-        self._previous_view: View | None = None
+        self._previous_view: PartView | None = None
         self._expiry = Expiry(self.arrays)
         self._bucket_rows = np.zeros(spec.buckets, np.int64)
 
@@ -329,7 +329,7 @@ class RowStore:
             out[found] = old.weights[places[found]]
         return step, out
 
-    def apply(self, pieces: Sequence[Batch], divisor: float = 1.0, learning_rate: float | None = None) -> None:
+    def apply(self, pieces: Sequence[RowGradients], divisor: float = 1.0, learning_rate: float | None = None) -> None:
         """Apply one step, whose summed gradients are divided by `divisor`. Raises ValueError, before any change, if the
         keys of the pieces do not ascend or belong to another part."""
         hashes = np.concatenate([np.empty(0, HASH), *(piece.hashes for piece in pieces)])
@@ -376,21 +376,21 @@ class RowStore:
                 if self._undo is not None:
                     self._undo.blocks = None
 
-    def view(self, spill: Path | None = None) -> View:
+    def view(self, spill: Path | None = None) -> PartView:
         """Freeze the current step. The caller must close the view. `spill` is a directory for a temporary file."""
         with self.lock:
-            view = View(self, spill)
+            view = PartView(self, spill)
             self.views.append(view)
             return view
 
-    def previous_view(self, step: int) -> View | None:
+    def previous_view(self, step: int) -> PartView | None:
         """A view of the step before the current one, if that is `step`. The next step closes it. None if the store has
         applied no step since it was created or restored."""
         with self.lock:
             if step != self.step - 1 or self._undo is None:
                 return None
             if self._previous_view is None:
-                self._previous_view = View(self, None)
+                self._previous_view = PartView(self, None)
                 self._previous_view.rewind(self._undo)
             return self._previous_view
 
@@ -421,7 +421,7 @@ class RowStore:
             self._expiry.forget()
 
     def _admitted(
-        self, new: npt.NDArray[np.intp], hashes: Hashes, pieces: Sequence[Batch], undo: Undo
+        self, new: npt.NDArray[np.intp], hashes: Hashes, pieces: Sequence[RowGradients], undo: Undo
     ) -> npt.NDArray[np.intp]:
         """Of the positions of keys without a row, those that get one."""
         if self.spec.counted and len(new):

@@ -18,8 +18,8 @@ from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
 from paramserver.numerics.tables.pages import PAGE_BYTES, Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
-from paramserver.server.shard.tables.store.row_store import RowStore, View
-from paramserver.server.shard.tables.store.state import Counters, OldWeights
+from paramserver.server.shard.tables.store.row_store import PartView, RowStore
+from paramserver.server.shard.tables.store.state import OldWeights, PartCounters
 
 # Step, fingerprint, first step of the eviction log, its length, sets of old weights (-1: no step yet), counters.
 _HEAD = struct.Struct("<QQQQq6Q")
@@ -27,7 +27,7 @@ _NUMBER = struct.Struct("<Q")
 _LENGTH = struct.Struct("<I")
 
 
-def dump(view: View) -> Iterator[Buffer]:
+def dump(view: PartView) -> Iterator[Buffer]:
     """The chunks of a view that has no other reader. The view is closed at the end. Raises ViewLost."""
     with view:
         previous = -1 if view.previous is None else len(view.previous)
@@ -77,5 +77,5 @@ def restore(spec: TableSpec, buckets: range, take: Callable[[int], bytes], *, re
         more = page.next is not None
     if (store.fingerprint, store.counters.rows) != (fingerprint, counters[0]):
         raise ValueError(f"table {spec.name!r}: the rows in the snapshot do not match their fingerprint")
-    store.counters = Counters(*counters)
+    store.counters = PartCounters(*counters)
     return store

@@ -18,7 +18,7 @@ OldBlocks: TypeAlias = tuple[npt.NDArray[np.int64], npt.NDArray[np.uint8]]
 
 
 @dataclass(frozen=True, slots=True)
-class Counters:
+class PartCounters:
     """The counters of one part. All but `updates` add up over the parts of a table."""
 
     rows: int = 0
@@ -33,7 +33,7 @@ class Counters:
     """Steps that were not skipped."""
 
 
-def digest_of(step: int, fingerprint: int, counters: Counters) -> bytes:
+def digest_of(step: int, fingerprint: int, counters: PartCounters) -> bytes:
     """The digest of a part."""
     return digest([struct.pack("<8Q", step, fingerprint, *astuple(counters))])
 
@@ -51,7 +51,7 @@ class OldRows(NamedTuple):
 class Undo:
     """Everything that the last step replaced. A checkpoint needs it if a job ends before all parts have that step."""
 
-    counters: Counters
+    counters: PartCounters
     fingerprint: int
     rows: list[OldRows] = field(default_factory=list)
     evicted: list[Positions] = field(default_factory=list)
