@@ -51,7 +51,7 @@ from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.save import needed_rates
-from paramserver.worker.cluster.catalogue import Description, PublishedVersion, RoundRoster
+from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
 from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, RankTaken
 from paramserver.worker.publish.contents import NamedTensors
@@ -237,7 +237,7 @@ def _save(
     return StoredModel(name, model.model, model.generation, saved.step, stored, _rounds(rounds, saved.step), rates)
 
 
-def _rounds(rounds: Sequence[RoundRoster], step: int) -> tuple[StoredRound, ...]:
+def _rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
     """Those that the version has."""
     return tuple(
         StoredRound(

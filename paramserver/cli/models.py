@@ -21,7 +21,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing
 if TYPE_CHECKING:
     from paramserver.wire.table_usage import TableUsage
     from paramserver.worker.api.client import Client
-    from paramserver.worker.cluster.catalogue import Description, ModelSummary, RoundRoster
+    from paramserver.worker.cluster.catalogue import Description, ModelSummary, Round
 
 SOME = "--servers 127.0.0.1:7101"
 MODEL = Flag("MODEL", "the model's name", flags.name_value, metavar="MODEL", required=True)
@@ -257,7 +257,7 @@ def _save(values: flags.Values) -> int:
     return codes.OK
 
 
-def _round(one: RoundRoster) -> str:
+def _round(one: Round) -> str:
     """Its number, and which blocks had it with these members if not all had."""
     if one.blocks is None:
         return str(one.round)

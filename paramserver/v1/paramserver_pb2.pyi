@@ -271,7 +271,7 @@ class ErrorDetail(google.protobuf.message.Message):
     EPOCH_FIELD_NUMBER: builtins.int
     RANK_FIELD_NUMBER: builtins.int
     reason: builtins.str
-    """NOT_LEADER, NOT_READY, UNCONFIRMED, VIEW_CHANGED, RANK_TAKEN, GONE, SPEC_MISMATCH, NOT_OPEN, ... (wire/errors.py)"""
+    """NOT_LEADER, NOT_READY, UNCONFIRMED, VIEW_CHANGED, RANK_TAKEN, GONE, SPEC_MISMATCH, NOT_OPEN, ... (common/errors.py)"""
     field: builtins.str
     expected: builtins.str
     received: builtins.str
@@ -417,7 +417,7 @@ global___Adam = Adam
 
 @typing.final
 class NamedOptimizer(google.protobuf.message.Message):
-    """Every later one (paramserver/wire/optimizers/): its parameters in their order; a flag is 0 or 1."""
+    """Every later one (paramserver/numerics/optimizers/): its parameters in their order; a flag is 0 or 1."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

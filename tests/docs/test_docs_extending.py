@@ -44,7 +44,7 @@ def test_an_optimizer_is_named_in_its_file_and_in_the_list(kind: str) -> None:
     command += (":!worker/adapters/jax/optax_chain.py",)
     command += tuple(f":!{path}" for path in ("*table*", "*/known_answers.py"))
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
-    folder = "paramserver/wire/optimizers"
+    folder = "paramserver/numerics/optimizers"
     assert set(found) == {"paramserver/__init__.py", f"{folder}/__init__.py", f"{folder}/{kind}.py"}
 
 

@@ -38,7 +38,7 @@ from paramserver.worker.api.model_gather import Gathered
 from paramserver.worker.api.model_steps import Handover as BlockingHandover
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
-from paramserver.worker.cluster.catalogue import Description, ModelSummary, RoundRoster
+from paramserver.worker.cluster.catalogue import Description, ModelSummary, Round
 from paramserver.worker.cluster.routing import Route
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.futures import settled
@@ -259,7 +259,7 @@ class Client:
         """
         return await settled(self._client._start_fragments(name, timeout))
 
-    async def rounds(self, name: str, *, timeout: float | None = None) -> list[RoundRoster]:
+    async def rounds(self, name: str, *, timeout: float | None = None) -> list[Round]:
         """List the latest rounds of a model.
 
         It takes the same arguments and raises the same errors as [`paramserver.Client.rounds`][].

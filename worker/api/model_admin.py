@@ -28,7 +28,7 @@ from paramserver.worker.checkpoint.runs import name_of
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
 from paramserver.worker.checkpoint.tables import with_max_rows
-from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, RoundRoster
+from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary, PinGrant, Round
 from paramserver.worker.cluster.companions import delete_companions
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
@@ -107,7 +107,7 @@ class ModelAdmin:
         work = models_behind(self._catalogue, name)
         return self._calls.start(work, timeout, f"model {name!r}", lambda: self._catalogue.problem)
 
-    def rounds(self, name: str, *, timeout: float | None = None) -> list[RoundRoster]:
+    def rounds(self, name: str, *, timeout: float | None = None) -> list[Round]:
         """List the latest 1,000 rounds of a model that is trained in rounds.
 
         Args:
@@ -123,10 +123,10 @@ class ModelAdmin:
         """
         return self._calls.result(self._start_rounds(name, timeout))
 
-    def _start_rounds(self, name: str, timeout: float | None) -> Future[list[RoundRoster]]:
+    def _start_rounds(self, name: str, timeout: float | None) -> Future[list[Round]]:
         self._calls.check()
 
-        async def work() -> list[RoundRoster]:
+        async def work() -> list[Round]:
             return await self._catalogue.rounds(await self._catalogue.describe(name))
 
         return self._calls.start(work(), timeout, f"rounds of {name!r}", lambda: self._catalogue.problem)

@@ -26,7 +26,7 @@ from paramserver.numerics.sum_tree import TreeSum, weighted
 from paramserver.numerics.types import FLOAT, GradientCodec
 from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.frames import PushKind
-from paramserver.worker.cluster.catalogue import RoundMember, RoundRoster
+from paramserver.worker.cluster.catalogue import Round, RoundMember
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.push.control import StepControl
@@ -40,7 +40,7 @@ from paramserver.worker.types.tensors import Tensors
 def replay(
     spec: Spec,
     initial: Mapping[str, Any],
-    rounds: Iterable[RoundRoster | Mapping[str, Any]],
+    rounds: Iterable[Round | Mapping[str, Any]],
     contribution: Callable[[Tensors, int], Mapping[str, Any]],
     *,
     codec: str = "fp32",
@@ -128,11 +128,11 @@ def replay(
     return weights
 
 
-def _listed(rounds: Iterable[RoundRoster | Mapping[str, Any]], layout: Layout) -> Iterator[RoundRoster]:
+def _listed(rounds: Iterable[Round | Mapping[str, Any]], layout: Layout) -> Iterator[Round]:
     """Also as JSON has them."""
     for one in rounds:
         try:
-            found = one if isinstance(one, RoundRoster) else _from_json(one)
+            found = one if isinstance(one, Round) else _from_json(one)
             sound = bool(found.members) and all(0 <= member.weight <= WEIGHT_MAX for member in found.members)
             ends = [first + count for first, count in found.blocks or () if first >= 0 and count > 0]
         except (KeyError, TypeError, ValueError):
@@ -149,10 +149,10 @@ def _listed(rounds: Iterable[RoundRoster | Mapping[str, Any]], layout: Layout) -
         yield found
 
 
-def _from_json(one: Mapping[str, Any]) -> RoundRoster:
+def _from_json(one: Mapping[str, Any]) -> Round:
     members = tuple(RoundMember(**member) for member in one["members"])
     blocks = None if one["blocks"] is None else tuple((first, count) for first, count in one["blocks"])
-    return RoundRoster(one["round"], one["view"], members, tuple(one["late"]), blocks)
+    return Round(one["round"], one["view"], members, tuple(one["late"]), blocks)
 
 
 class _Sent(NamedTuple):

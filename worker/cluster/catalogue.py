@@ -175,7 +175,7 @@ class RoundMember:
 
 
 @dataclass(frozen=True, slots=True)
-class RoundRoster:
+class Round:
     """A round as group 0 decided it. `late`: members that were not ready. `view`: rises with each. A round that lost a
     member is there twice: `blocks` says which of the model's blocks, as runs of (first, count), had it with these
     members. None: all of them."""
@@ -356,7 +356,7 @@ class Catalogue:
         answer = await self._of(model, self._call(Method.READY, request))
         return RoundStatus(view_from_proto(answer.view), tuple(answer.missing), answer.closes_in_ms, answer.begin_with)
 
-    async def rounds(self, model: Description, after_view: int = 0) -> list[RoundRoster]:
+    async def rounds(self, model: Description, after_view: int = 0) -> list[Round]:
         """The latest rounds, as many as group 0 keeps, of views after that one."""
         found: list[Any] = []
         while True:
@@ -489,7 +489,7 @@ class Catalogue:
             raise to_error(refusal) from None
 
 
-def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[RoundRoster]:
+def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[Round]:
     found = []
     for record, later in itertools.zip_longest(records, records[1:]):
         blocks: Runs | None = None
@@ -503,7 +503,7 @@ def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[RoundRoster]:
             )
             blocks = runs_of(set(after) - before)
         members = tuple(RoundMember(one.rank, one.weight, one.size_bytes) for one in record.members)
-        found.append(RoundRoster(record.round, record.view, members, tuple(record.late), blocks))
+        found.append(Round(record.round, record.view, members, tuple(record.late), blocks))
     return found
 
 

@@ -18,14 +18,14 @@ from paramserver.cli.changes import ASK_TIMEOUT_S
 from paramserver.cli.flags import Values
 from paramserver.errors import NotFound, Unavailable
 from paramserver.model.spec import Mode
-from paramserver.worker.cluster.catalogue import RoundMember, RoundRoster
+from paramserver.worker.cluster.catalogue import Round, RoundMember
 
 BOTH = (RoundMember(0, 50, 1000), RoundMember(3, 20, 1000))
 ROUNDS = [
-    RoundRoster(7, 9, BOTH, ()),
-    RoundRoster(8, 10, BOTH, (), blocks=((0, 1), (4, 3))),
-    RoundRoster(8, 12, BOTH[:1], (3,), blocks=((1, 3),)),
-    RoundRoster(9, 13, BOTH, (), blocks=()),
+    Round(7, 9, BOTH, ()),
+    Round(8, 10, BOTH, (), blocks=((0, 1), (4, 3))),
+    Round(8, 12, BOTH[:1], (3,), blocks=((1, 3),)),
+    Round(9, 13, BOTH, (), blocks=()),
 ]
 
 

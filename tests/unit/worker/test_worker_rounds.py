@@ -18,8 +18,8 @@ from paramserver.worker.cluster.catalogue import (
     Description,
     RankGrant,
     RankHolder,
+    Round,
     RoundMember,
-    RoundRoster,
     RoundStatus,
     ShardLocation,
 )
@@ -40,7 +40,7 @@ class Group0:
     epochs: list[int] = field(default_factory=lambda: [0, 0])
     taken: set[int] = field(default_factory=set)
     """Places of others."""
-    listed: list[RoundRoster] = field(default_factory=list)
+    listed: list[Round] = field(default_factory=list)
     answers: bool = True
     problem: str = ""
     choosing_rank: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -59,7 +59,7 @@ class Group0:
             raise LeaseGone("the lease has ended")
         return RoundStatus(self.view, (), 0)
 
-    async def rounds(self, model: Description, after_view: int) -> list[RoundRoster]:
+    async def rounds(self, model: Description, after_view: int) -> list[Round]:
         if not self.answers:
             await asyncio.Event().wait()
         return [one for one in self.listed if one.view > after_view]
@@ -116,7 +116,7 @@ def test_a_contribution_that_is_made_again_is_known_to_have_counted(group0: Grou
         group0.view = roster(0, 2, 1, 0)
         with pytest.raises(TimeoutError):
             await contribute(member, 0.05)
-        group0.listed = [RoundRoster(number, number + 2, (RoundMember(0, 5, 36),), ()) for number in range(9)]
+        group0.listed = [Round(number, number + 2, (RoundMember(0, 5, 36),), ()) for number in range(9)]
         group0.view, member.newest = roster(8, 10, 1, 0), 9
         return await contribute(member, 10)
 
