@@ -1,9 +1,10 @@
-"""Moves, adds, removes and replaces replicas, as group 0 does in a real cluster.
+"""Moves, adds, removes and replaces replicas, as the metadata group (group 0) does in a real cluster.
 
-Owns where each group's members should be, and the steps towards it: make the replica, let it in as a learner, promote
-it, take the old one's vote, delete what is no member any more. Invariants: each look at a group takes one step, decided
-from what the leader's committed configuration says, so a step may be lost or repeated; an id is never used twice; a
-request has one outcome. Must not know: how membership changes work.
+The administrator keeps a target membership (a goal) for each group. To reach it, the administrator creates a replica,
+adds it as a learner, promotes it, removes the old voter, and deletes the replicas that are no longer members.
+
+Each poll of a group takes one step, chosen from the leader's committed configuration, so a step may safely be lost or
+repeated. A replica id is never reused, and each request has exactly one outcome.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ LOOK_MS = (20, 120)
 HASTY_LOOK_MS = (1, 20)
 HURT_CHANCE = 0.12
 HASTY_HURT_CHANCE = 0.01
-"""Of a step; who is hasty takes many."""
+"""The probability of a crash per step. It is lower than `HURT_CHANCE` because a hasty administrator takes many more
+steps.
+"""
 FIRST_REPLICA = 1 << 16
 VOTERS_MAX = 7
 
@@ -46,13 +49,14 @@ class _Goal:
     voters: tuple[ReplicaId, ...]
     learners: tuple[ReplicaId, ...]
     made: dict[ReplicaId, NodeId]
-    """New replicas, and their nodes."""
+    """The replicas to create, and the node of each."""
 
 
 class Administrator:
     def __init__(self, cluster: Cluster, seed: int, *, hasty: bool = False) -> None:
-        """`hasty`: it changes two voters at once if it can, asks leaders that were just elected, and does not wait
-        until what it asked for before is committed."""
+        """With `hasty`, the administrator changes two voters at once when it can, sends requests to newly elected
+        leaders, and does not wait for its previous request to commit.
+        """
         self._cluster = cluster
         self._hasty = hasty
         self._random = stream(seed, "administrator")
@@ -61,11 +65,14 @@ class Administrator:
         self._looking = False
         self._hurts = True
 
-    # --- what is asked of it ----------------------------------------------------------------------------------------
+    # --- public interface ---
 
     def change(self, group: GroupId, source: random.Random) -> bool:
-        """Draw a change of the group's members, and begin with it. False: one is under way, or none is possible. A
-        hasty administrator gives up a change that is under way; the replicas made for it are deleted at the end."""
+        """Start a random membership change. Return False if a change is in progress or none is possible.
+
+        A hasty administrator abandons the change in progress instead. The replicas created for the abandoned change are
+        deleted at the end.
+        """
         configuration = self._cluster.roster.latest(group)
         if (group in self._goals and not self._hasty) or configuration.outgoing:
             return False
@@ -76,7 +83,7 @@ class Administrator:
         return True
 
     def elected(self, group: GroupId) -> None:
-        """A leader that knows little yet."""
+        """If hasty, poll the group right after an election, before the new leader has caught up on commits."""
         if self._hasty and group in self._goals:
             self._cluster.scheduler.after(self._random.randrange(5 * MS), lambda: self._look_at(group))
 
@@ -85,7 +92,7 @@ class Administrator:
         self._hurts = False
 
     def repair(self) -> None:
-        """Replicas that can't run any more are replaced."""
+        """Replace the replicas that can no longer run."""
         roster = self._cluster.roster
         for node in self._cluster.nodes.values():
             if node.needs_an_empty_disk and roster.may_damage(node.node):
@@ -102,7 +109,7 @@ class Administrator:
                 self._begin(group, _Goal((*voters, *made), learners, made))
 
     def _is_lost(self, group: GroupId, member: ReplicaId) -> bool:
-        """It will never run again."""
+        """Return whether the member will never run again."""
         node = self._cluster.roster.node_of(group, member)
         return self._cluster.nodes[node].beyond_repair(group) or self._cluster.roster.hosted(node, group) != member
 
@@ -110,8 +117,10 @@ class Administrator:
         return [f"members of group {group} to become {goal.voters}" for group, goal in self._goals.items()]
 
     def _can_decide(self, group: GroupId, voters: Sequence[ReplicaId]) -> bool:
-        """Whether a majority of them holds what it acknowledged, and is not dead for now: the quorum arithmetic that
-        group 0 does before it orders anything."""
+        """Return whether a majority of `voters` is available and has lost no acknowledged entry.
+
+        The metadata group makes the same check before it orders a change.
+        """
         roster, whole = self._cluster.roster, self._cluster.whole
         hit = [
             voter
@@ -135,7 +144,7 @@ class Administrator:
             made[self._new_id(group)] = source.choice(free)
             (voters if what == "add" else learners).extend(made)
         elif what == "remove" and len(voters) > 1:
-            # Often the leader.
+            # Remove the leader at least half of the time.
             voters.remove(self._leader_of(group, voters) if source.random() < 0.5 else source.choice(voters))
         elif what == "remove" and learners:
             learners.remove(source.choice(learners))
@@ -143,7 +152,7 @@ class Administrator:
             source.shuffle(voters)
         elif what == "replace" and (free or len(voters) > 1):
             old = self._leader_of(group, voters) if source.random() < 0.3 else source.choice(voters)
-            # Where it lives now, or elsewhere.
+            # Place the replacement on a free node or on the old replica's node.
             node = source.choice(free) if free and (source.random() < 0.7 or len(voters) == 1) else homes[old]
             made[self._new_id(group)] = node
             voters = [*(voter for voter in voters if voter != old), *made]
@@ -156,7 +165,7 @@ class Administrator:
     def _draw_two(
         self, group: GroupId, configuration: Configuration, source: random.Random, free: list[NodeId]
     ) -> _Goal | None:
-        """Two voters more, two less, or two others."""
+        """Return a goal that adds, removes or replaces up to two voters at once."""
         voters = list(configuration.voters)
         joining = source.sample(free, min(2, len(free))) if source.random() < 0.7 else []
         leaving = source.sample(voters, min(2, len(voters))) if not joining or source.random() < 0.6 else []
@@ -213,7 +222,7 @@ class Administrator:
         if not settled(status, current):
             early = self._hasty and self._hurts and not current.outgoing and members.issuperset(goal.voters)
             if early and current.voters != goal.voters and self._random.random() < 0.5:
-                # Too early: it is to be refused.
+                # The previous change is not committed yet, so the leader must reject this one.
                 self._propose(group, leader, current, goal, goal.voters, current.learners)
             return
         if any(one in members and self._is_lost(group, one) for one in (*goal.voters, *goal.learners)):
@@ -222,12 +231,12 @@ class Administrator:
             return
         spent = [one for one in (*goal.voters, *goal.learners) if one not in members and one < current.next_replica]
         if spent:
-            # Passed over, or gone: a change that was given up came through after all.
+            # An abandoned change committed after all, and it skipped or removed these ids.
             self._cluster.trace.add("admin", f"group {group}: {spent} can't join any more; this change is given up")
             del self._goals[group]
             return
         if any(learner in current.voters for learner in goal.learners):
-            # Promoted by a change that was given up and came through: nobody is demoted.
+            # An abandoned change committed after all and promoted this learner. Voters are never demoted.
             self._cluster.trace.add(
                 "admin", f"group {group}: of {goal.learners} some vote by now; this change is given up"
             )
@@ -258,7 +267,7 @@ class Administrator:
         leader: SimulatedNode,
         current: Configuration,
     ) -> bool:
-        """Whether the replica is there; else a step towards it is taken."""
+        """Return True if the replica exists. Otherwise take one step towards creating it and return False."""
         host = self._cluster.nodes[node]
         there = self._cluster.roster.hosted(node, group)
         handle = host.handles.get(group)
@@ -276,7 +285,7 @@ class Administrator:
 
         def made(outcome: CreateOutcome) -> None:
             if isinstance(outcome, Refused) and "must be replaced" in outcome.reason and self._goals.get(group) is goal:
-                # The node's disk was damaged at an unknown place, so it takes no replica as it is.
+                # The node's disk is corrupt at an unknown location, so the node accepts no replicas.
                 self._cluster.trace.add(
                     "admin", f"group {group}: node {node} takes no replica; this change is given up"
                 )
@@ -302,11 +311,12 @@ class Administrator:
         if not voters:
             return
         if not self._can_decide(group, voters):
-            # Somebody was damaged since this began: it is to be replaced first.
+            # A replica was corrupted after this change began, and it must be replaced first.
             self._cluster.trace.add("admin", f"group {group}: {voters} could not decide; this change is given up")
             del self._goals[group]
             return
-        # Of all who were made, also for an earlier goal: what said where they live may have been truncated.
+        # Send the node of every replica created after bootstrap, even for an earlier goal. The entry that first
+        # recorded its node may have been truncated.
         homes = tuple(
             Home(replica, self._cluster.roster.node_of(group, replica))
             for replica in sorted({*voters, *learners})
@@ -321,7 +331,7 @@ class Administrator:
         def propose() -> None:
             handle = leader.handles.get(group)
             if not self._can_decide(group, voters):
-                # What was asked of a process that stood still comes late, after others were damaged.
+                # A paused process handles the request late, and other replicas were corrupted meanwhile.
                 self._cluster.trace.add("admin", f"group {group}: {voters} could not decide any more")
             elif handle is not None:
                 handle.propose_membership(change, self._cluster.requests.begin(leader.node, "membership change", done))
@@ -339,7 +349,7 @@ class Administrator:
         self._hurt(host)
 
     def _tidy(self, group: GroupId, members: frozenset[ReplicaId]) -> bool:
-        """Whether nothing is left of replicas that are no members; else they are told to go."""
+        """Ask nodes to delete the replicas that are no longer members. Return True if none remain."""
         left = [
             (replica, node)
             for node in self._cluster.nodes.values()
@@ -350,8 +360,9 @@ class Administrator:
         return not left
 
     def _hurt(self, *nodes: SimulatedNode) -> None:
-        """Sometimes one of those whom a step concerns crashes right then (fault: membership changes with a crash at
-        each stage)."""
+        """Occasionally crash one of the nodes involved in a step (fault: membership changes with a crash at each
+        stage).
+        """
         if not self._hurts or self._random.random() >= (HASTY_HURT_CHANCE if self._hasty else HURT_CHANCE):
             return
         victim = self._random.choice(nodes)
@@ -370,5 +381,5 @@ class Administrator:
 
 
 def settled(status: Status, current: Configuration) -> bool:
-    """The configuration in force is committed, and no other follows from it."""
+    """Return whether the current configuration is committed and is not a joint configuration."""
     return not current.outgoing and status.commit_index >= status.configuration_index

@@ -1,6 +1,6 @@
-"""Whether memory stays within the bounds that options state, whatever happens.
+"""Checks that each replica's memory use stays within the limits in `RuntimeOptions`.
 
-Owns the comparison, made now and then: memory does not explode within a moment. Must not know: faults, load.
+The cluster runs this check periodically instead of after every event, because memory use grows gradually.
 """
 
 from __future__ import annotations

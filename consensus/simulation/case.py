@@ -1,8 +1,7 @@
-"""Everything that decides a run, as one value.
+"""Defines `Case`, the complete settings of a simulated run, and generates a case from a seed.
 
-Owns `Case` and the drawing of one from a seed. Invariants: a case runs the same way every time; each seed draws its own
-swarm of settings (nodes, groups, surroundings, kinds of faults, sizes of segments and snapshots); a case that is cut
-down (shrink.py) is still one that could have been drawn. Must not know: how it is run.
+A case always runs the same way. Each seed picks its own numbers of nodes and groups, network and disk conditions, fault
+kinds, and segment and snapshot sizes (swarm testing). A case that `shrink.py` has reduced is still a valid case.
 """
 
 from __future__ import annotations
@@ -30,16 +29,16 @@ class Case:
     nodes: int
     groups: int
     replicas: int
-    """Of each group, where there are so many nodes."""
+    """The number of replicas per group, limited by the number of nodes."""
     profile: Profile
     plan: tuple[Fault, ...]
     clients: int = 6
-    """Of each group; loads that are not made of such clients ignore it."""
+    """The number of clients per group. Workloads without ledger clients ignore it."""
     commands: int = 5
-    """Of each client, after healing."""
+    """The number of commands that each client completes after the faults end."""
     options: SimulationOptions = field(default_factory=SimulationOptions)
     hasty: bool = False
-    """Of the administrator: members change as fast as they can."""
+    """Whether the administrator changes membership as fast as possible."""
 
     @property
     def node_ids(self) -> tuple[NodeId, ...]:
@@ -60,7 +59,7 @@ class Case:
         return "\n".join([*lines, *(f"{fault.at_ms:8} ms  {fault.describe()}" for fault in self.plan)])
 
     def on_fewer_nodes(self, nodes: int) -> Case:
-        """The same on the first `nodes` nodes; faults of others are left out."""
+        """Return this case on the first `nodes` nodes, without the faults that affect only other nodes."""
         kept = set(range(1, nodes + 1))
         plan = []
         for fault in self.plan:
@@ -76,7 +75,7 @@ class Case:
 
 
 def spread_groups(nodes: Sequence[NodeId], groups: Sequence[GroupId], replicas: int) -> tuple[GroupSpec, ...]:
-    """Group g on `replicas` nodes beginning with the g-th; replica ids are node ids."""
+    """Place group g on `replicas` consecutive nodes, starting at the g-th node. Replica ids equal node ids."""
     specs = []
     for place, group in enumerate(groups):
         homes = tuple(nodes[(place + offset) % len(nodes)] for offset in range(min(replicas, len(nodes))))
@@ -85,7 +84,7 @@ def spread_groups(nodes: Sequence[NodeId], groups: Sequence[GroupId], replicas: 
 
 
 def draw_size(source: random.Random, nodes: int | None = None) -> tuple[int, int, int]:
-    """(nodes, groups, replicas a group)."""
+    """Return a random (nodes, groups, replicas per group)."""
     nodes = nodes or source.choice((1, 2, 3, 3, 3, 3, 4, 5, 5, 6, 7))
     replicas = min(nodes, source.choice((3, 3, 3, 3, 5, 7, 2)))
     groups = source.choice((1, 1, 2, 3)) if nodes < 6 else source.choice((1, 2))
@@ -93,8 +92,11 @@ def draw_size(source: random.Random, nodes: int | None = None) -> tuple[int, int
 
 
 def draw_options(source: random.Random, seed: int) -> SimulationOptions:
-    """Sizes so small that every run meets rotation and recycling, and most meet snapshots. How much of the log stays in
-    memory comes from a source of its own."""
+    """Return random options with small sizes, so that every run rotates and recycles log segments and most runs take
+    snapshots.
+
+    The limits on log entries kept in memory come from a separate random stream.
+    """
     memory, usual = stream(seed, "memory"), small_runtime_options()
     raft = replace(
         usual.raft,
@@ -125,12 +127,15 @@ def draw_options(source: random.Random, seed: int) -> SimulationOptions:
 
 
 def draw_replicated(seed: int) -> bool:
-    """One seed of six runs with durability `replicated`. From a source of its own: all else of a seed is the same."""
+    """Return whether the seed runs with durability `replicated`, as one seed in six does.
+
+    The choice uses a separate random stream, so it does not affect the seed's other settings.
+    """
     return stream(seed, "durability").randrange(6) == 0
 
 
 def draw_case(seed: int, *, nodes: int | None = None) -> Case:
-    """The swarm of settings of a seed, for ledgers."""
+    """Return the seed's case for the ledger workload."""
     source = stream(seed, "case")
     count, groups, replicas = draw_size(source, nodes)
     options = replace(draw_options(source, seed), replicated=draw_replicated(seed))

@@ -1,9 +1,11 @@
-"""Cases in which members change all the time, and faults lie in wait for the moments in which that hurts.
+"""Generates cases with constant membership changes, and with faults timed to disrupt those changes.
 
-Owns the drawing of such a case: small groups on more nodes than they need, changes one after the other, often of two
-voters at once, and storms made for one kind of mistake each: a group that is torn apart while it is in a joint
-configuration; a leader that comes back after others went on without it; acknowledged entries whose last copies go.
-Invariant: as in case.py, a case is a value and one of many that could be drawn. Must not know: how it is run.
+These cases place small groups on more nodes than they need. Changes follow each other closely and often affect two
+voters at once. A storm is a series of faults that targets one class of bug. There are three storms:
+
+* The group is partitioned or loses its leader during a joint configuration.
+* An old leader resumes after the other replicas have elected a new leader.
+* The last copies of acknowledged entries become unavailable.
 """
 
 from __future__ import annotations
@@ -33,16 +35,16 @@ AIMED = (
     FaultKind.SPLIT,
     FaultKind.SPLIT,
 )
-"""At somebody who changes members."""
+"""The fault kinds that `_aim` directs at a group during a membership change."""
 
 
 def draw_churn_case(seed: int, *, nodes: int | None = None) -> Case:
-    """The swarm of settings of a seed, for ledgers whose members change."""
+    """Return the seed's case for the ledger workload with constant membership changes."""
     source = stream(seed, "churn case")
     count = nodes or source.choice(NODES)
     options = replace(draw_options(source, seed), load_ms=source.choice(LOAD_MS))
     storm = source.choice((*STORMS, *STORMS, None))
-    # Who is to go on without a leader, or with a damaged replica, has to be three.
+    # A group needs at least three replicas to continue without its leader or with a corrupt replica.
     sizes = (1, 2, 3, 3, 3, 3) if storm in (None, _aim) else (3, 3, 3, 5)
     case = Case(
         seed=seed,
@@ -66,7 +68,7 @@ def draw_churn_case(seed: int, *, nodes: int | None = None) -> Case:
 
 
 def _draw_changes(source: random.Random, groups: tuple[GroupId, ...], duration_ms: int, gap_ms: int) -> list[Fault]:
-    """One change of members after the other; now and then right after an election."""
+    """Return a series of membership changes. Some of them are timed to follow an election."""
     plan, at_ms = [], source.randrange(50, 500)
     while at_ms < duration_ms:
         at_once = source.random() < 0.2
@@ -87,7 +89,7 @@ def _draw_changes(source: random.Random, groups: tuple[GroupId, ...], duration_m
 def _draw_storm(
     source: random.Random, groups: tuple[GroupId, ...], duration_ms: int, storm: Storm | None
 ) -> list[Fault]:
-    """Faults of one kind of storm, or of all."""
+    """Return the faults of the given storm, or a mix of all storms if `storm` is None."""
     plan: list[Fault] = []
     at_ms = source.randrange(300, 800)
     while at_ms < duration_ms:
@@ -98,7 +100,10 @@ def _draw_storm(
 
 
 def _aim(source: random.Random, at_ms: int, group: GroupId) -> Fault:
-    """At the leader, or along old and new majorities, as a joint configuration begins or ends."""
+    """Return a fault that hits the leader or separates the old voters from the new voters.
+
+    The fault waits for an election, or for the start or end of a joint configuration.
+    """
     return Fault(
         at_ms=at_ms,
         kind=source.choice(AIMED),
@@ -111,7 +116,9 @@ def _aim(source: random.Random, at_ms: int, group: GroupId) -> Fault:
 
 
 def _make_stale(source: random.Random, at_ms: int, group: GroupId) -> Fault:
-    """The leader does nothing for about as long as others need to go on without it; clients keep asking it."""
+    """Return a fault that freezes the leader for about the length of a failover, while clients keep sending it
+    requests.
+    """
     kind = source.choice((FaultKind.PAUSE, FaultKind.PAUSE, FaultKind.STALL))
     return Fault(at_ms=at_ms, kind=kind, leader_of=group, for_ms=source.randrange(350, 900))
 

@@ -1,8 +1,8 @@
-"""Checks that a replica that restarts still knows what it told others before (bugs: ack_before_flush,
+"""Checks that a restarted replica remembers the terms, votes and acknowledgements that it sent (bugs: ack_before_flush,
 hard_state_not_durable).
 
-Owns a record of all terms, votes and acknowledgements that were sent. Invariant: a broken promise raises `Violated` at
-the event that broke it. Must not know: how replicas work inside.
+A mismatch raises `Violated` at the event that caused it. For example, a replica that acknowledged entry 12 in term 3
+must not restart in term 3 with a log that ends at entry 11.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class _Said:
 
 
 class Claims:
-    """Sees everything that replicas send."""
+    """A record of the terms, votes and acknowledgements that each replica has sent."""
 
     def __init__(self) -> None:
         self._said: dict[tuple[GroupId, ReplicaId], _Said] = {}
@@ -48,11 +48,11 @@ class Claims:
             if isinstance(message, SnapshotRequest | Report) or (
                 isinstance(message, SnapshotAnswer) and not message.installed
             ):
-                continue  # The runtime's own: pieces of a file and notes promise nothing.
+                continue  # Snapshot transfers and reports come from the runtime and make no durability promise.
             who = (envelope.group, message.sender)
             said = self._said.setdefault(who, _Said())
             if message.term < said.term:
-                continue  # About an earlier term; what was said then is checked already.
+                continue  # The messages of earlier terms were already checked.
             said.term = message.term
             if isinstance(message, VoteRequest | Prepare):
                 self._voted(who, said, message.term, message.sender)
@@ -67,7 +67,7 @@ class Claims:
             raise Violated(f"group {who[0]}, replica {who[1]}: voted for {known} and {candidate} in term {term}")
 
     def recovered(self, group: GroupId, replica: ReplicaId, found: RecoveredGroup | None) -> None:
-        """The replica restarts with `found`; None: its disk holds nothing of the group."""
+        """Check a restarting replica's recovered state. `found` is None if its disk holds nothing of the group."""
         said = self._said.get((group, replica))
         if said is None:
             return

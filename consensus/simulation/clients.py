@@ -1,8 +1,8 @@
-"""Clients of ledgers: they ask, lose patience, ask again, follow redirects, crash.
+"""Simulated clients of the ledger state machine, which time out, retry, follow redirects and crash.
 
-Owns the course of one client, and what it tells the group's history. Invariants: a client has one command under way at
-a time, and repeats it under the same number until it knows the outcome; a crashed one is never heard of again, and
-another takes its place. Must not know: replication, whether answers are right.
+A client has one command in flight at a time, and retries it with the same sequence number until it learns the outcome.
+It records its results in the group's `History`, which checks them. A crashed client never returns, and a new client
+takes its place.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from paramserver.consensus.simulation.schedule import MS
 
 TIMEOUT_MS = (100, 600)
 QUICK_TRIES = 3
-"""For a read; what comes after waits longer and longer."""
+"""The number of read timeouts after which the client starts to lengthen its timeout."""
 PAUSE_MS = (5, 40)
-"""After a refusal."""
+"""The delay before a retry."""
 THINK_MS = (0, 20)
 OPS = (Op.LINE, Op.LINE, Op.WRITE, Op.ADD, Op.READ, Op.READ)
 
@@ -55,15 +55,16 @@ class Client:
         self._random = source
         self._commands_after = commands_after
         self._left: int | None = None
-        """Commands still to give; None: as many as there is time for."""
+        """The number of commands still to send, or None for no limit."""
         self._sequence = 0
         self._attempt = 0
         self._asked_us = 0
         self._gave_up = 0
-        """How often on this read. It has to begin again each time, and a round trip may take longer than it waited; an
-        update goes on whether or not somebody waits for it."""
+        """How often the current read has timed out. Each retry restarts a read, so the timeout must grow until it
+        covers a round trip. An update needs no such growth, because it proceeds even when no client is waiting.
+        """
         self._command = b""
-        """What is being asked for; empty between commands."""
+        """The command in flight, or empty between commands."""
         self._op = Op.LINE
         self._value = 0
         self._target: NodeId = 0
@@ -78,7 +79,7 @@ class Client:
         return self._left is not None and self._left <= 0
 
     def heal(self) -> None:
-        """The command under way, and some more: that there is progress is to be shown."""
+        """Limit the client to a few more commands. Completing them shows that the healed cluster makes progress."""
         self._left = self._commands_after
         if self._resting:
             self._resting = False
@@ -132,7 +133,7 @@ class Client:
         self._owner.cluster.scheduler.after(delay_ms * MS, action)
 
     def _travel(self, arrive: Callable[[], None]) -> None:
-        """Over the client's own link, which may lose it."""
+        """Send a message over the client's own link, which may drop it."""
         profile = self._owner.cluster.network.profile
         if self._random.randrange(1000) >= profile.client_loss_permille:
             self._owner.cluster.scheduler.after(between(self._random, profile.delay_us), arrive)
@@ -157,7 +158,7 @@ class Client:
         node.later(0, f"takes {sequence} of {self.name}", propose)
 
     def _read_at(self, node: SimulatedNode, attempt: int) -> None:
-        """Read at this replica. The answer is the replica's state when the read index is reached."""
+        """Read from the replica on `node`. The result is the replica's state once it has reached the read index."""
         handle, client, asked_us = node.handles.get(self.group), self.number, self._asked_us
         if handle is None:
             return
@@ -182,16 +183,16 @@ class Client:
     def _handle_read_result(self, attempt: int, client: int, asked_us: int, value: tuple[int, int]) -> None:
         cluster = self._owner.cluster
         cluster.trace.add(self.name, f"reads {value} of group {self.group}")
-        # Late answers say as much as others.
+        # A late response must be linearizable too, so record it.
         self._history.read(*value, asked_us, cluster.scheduler.now_us, f"client {client}")
         if attempt == self._attempt and client == self.number:
             self._finished()
 
     def _handle_outcome(self, attempt: int, client: int, sequence: int, outcome: Outcome) -> None:
         if client != self.number:
-            return  # The client that asked has crashed.
+            return  # The client that sent the request has crashed.
         if isinstance(outcome, Committed) and isinstance(outcome.result, Place):
-            # Late answers count too: they are promises.
+            # A late response is still an acknowledgement, so record it.
             self._handle_place(sequence, outcome.result)
             return
         if isinstance(outcome, Refused):

@@ -1,13 +1,12 @@
-"""A whole simulated cluster and the course of a run.
+"""Runs a simulated cluster through the three phases of a run.
 
-Owns the nodes and the phases of a run:
+1. The workload (an `Application`) runs while faults are injected.
+2. In some runs, a subset of nodes with a quorum of every group is healed, which means that its faults end. All client
+   requests must then finish within a time limit.
+3. All nodes are healed. All replicas must reach the same state.
 
-1. There are load and faults.
-2. Some nodes are healed that have a quorum of every group. Everything that clients began must finish in a limited time.
-3. All nodes are healed. All replicas must become equal.
-
-Invariants: after every event the nodes that it touched are checked; a run depends on its seed and options alone. Must
-not know: what the load is (an `Application` does), how faults are carried out.
+After every event, the cluster checks the invariants of the node that handled it. A run depends only on its seed and
+options.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ START_SPREAD_US = 50 * MS
 
 
 def small_runtime_options() -> RuntimeOptions:
-    """Bounds that are so low that short runs reach them: snapshots, compaction, full windows."""
+    """Return limits so low that short runs trigger snapshots, compaction and flow control."""
     return RuntimeOptions(
         raft=RaftConfig(
             append_bytes_max=8 * 1024,
@@ -86,24 +85,27 @@ class SimulationOptions:
     load_ms: int = 5000
     """How long load and faults last at most; then nodes are healed."""
     heal_ms_max: int = 20_000
-    """After healing some nodes, and again after healing all, everything that was begun must finish within this time."""
+    """The time within which all started work must finish. It applies after healing some nodes, and again after healing
+    all.
+    """
     heal_some: bool = True
     """Whether some nodes may be healed before the others."""
     events_max: int = 400_000
-    """A run with more events fails, because something in it repeats for ever."""
+    """A run with more events fails, because it is assumed to be in an endless loop."""
     keep_trace: bool = False
-    """Whether the report of a good run also holds the trace."""
+    """Whether the report of a successful run also includes the trace."""
     runtime: RuntimeOptions = field(default_factory=small_runtime_options)
     wal: WalOptions = field(default_factory=small_wal_options)
     snapshot_chunk_bytes: int = 1 << 20
     """With a small value snapshots are sent in many pieces."""
     replicated: bool = False
-    """Durability `replicated`: entries are acknowledged when a majority has written them. Only a minority of machines
-    loses power at a time."""
+    """Whether to use durability `replicated`, which acknowledges an entry once a majority has written it, before the
+    sync. Only a minority of machines then loses power at a time.
+    """
 
 
 class Application(Protocol):
-    """The load, its state machines, and the check of the result."""
+    """A workload, with its state machines and its final check."""
 
     def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]: ...
 
@@ -114,19 +116,19 @@ class Application(Protocol):
     def stopped(self, node: NodeId) -> None: ...
 
     def crash_clients(self, source: random.Random) -> None:
-        """Some clients crash, and forget their requests."""
+        """Crash some clients, which then forget their requests."""
 
     def heal(self) -> None:
-        """Make no more faults, finish what was begun, and do a little more. Called twice."""
+        """Stop causing faults, finish the started work, and do a little more. May be called twice."""
 
     def done(self) -> bool:
-        """Whether everything that was begun is finished."""
+        """Return whether all started work has finished."""
 
     def waits_for(self) -> str:
-        """Why it is not done, for people."""
+        """Describe the unfinished work, for a failure message."""
 
     def digest(self, machine: StateMachine) -> bytes:
-        """Equal for equal states."""
+        """Return a digest that is equal for equal states."""
 
     def check(self) -> None:
         """Raise `Violated` when a promise to a client was broken. Called at the end, when all replicas are equal."""
@@ -134,7 +136,7 @@ class Application(Protocol):
     def acknowledged(self) -> int: ...
 
     def operations_checked(self) -> int:
-        """How many answers to clients were checked."""
+        """Return the number of client responses that were checked."""
 
 
 class Cluster:
@@ -152,8 +154,9 @@ class Cluster:
         administrator: bool = False,
         hasty: bool = False,
     ) -> None:
-        """`administrator`: members of groups may change, and replicas that can't run any more are replaced. `hasty`:
-        they change as fast as they can, two at a time."""
+        """With `administrator`, group membership may change, and replicas that can no longer run are replaced. With
+        `hasty`, membership changes as fast as possible, two voters at a time.
+        """
         problems = options.runtime.validate()
         if problems:
             raise Misused("; ".join(problems))
@@ -165,7 +168,7 @@ class Cluster:
         self.application = application
         self.counts: Counter[str] = Counter()
         self.faults: Counter[str] = Counter()
-        """Faults that came, by kind."""
+        """The number of injected faults of each kind."""
         self.requests = Requests()
         self.roster = Roster(groups)
         self._options = options
@@ -180,7 +183,7 @@ class Cluster:
         )
         self._random = stream(seed, "cluster")
         self._whole: frozenset[NodeId] = frozenset()
-        """Nodes that were healed and meet no more faults."""
+        """The nodes that were healed and get no more faults."""
         context = SimulationContext(
             seed=seed,
             scheduler=self.scheduler,
@@ -202,7 +205,7 @@ class Cluster:
         self._fault_injector = FaultInjector(self, self._plan)
         self.network.piece_arrives = self._fault_injector.piece_arrives
 
-    # --- a node's owner ---------------------------------------------------------------------------------------------
+    # --- callbacks from nodes (`node.Owner`) ---
 
     def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
         return self.application.machine(node, group)
@@ -243,7 +246,7 @@ class Cluster:
         if self.roster.impaired:
             node.look_whole()
 
-    # --- what the checks ask ----------------------------------------------------------------------------------------
+    # --- callbacks from the safety monitor ---
 
     def _elected(self, group: GroupId) -> None:
         self._fault_injector.elected(group)
@@ -255,14 +258,14 @@ class Cluster:
         self._fault_injector.configured(group, configuration)
 
     def _peer(self, group: GroupId, replica: ReplicaId) -> ReplicaCore[Any] | None:
-        """The core of a replica that runs."""
+        """Return the replica's consensus core, or None if the replica is not running."""
         host = self.nodes.get(self.roster.node_of(group, replica))
         handle = host.handles.get(group) if host is not None else None
         core = handle.core if handle is not None and handle.replica == replica else None
         return core if isinstance(core, ReplicaCore) else None
 
     def _durable(self, group: GroupId, replica: ReplicaId) -> DurableLog | None:
-        """The durable log of a replica, whether it runs or not; None while it counts for nothing."""
+        """Return the replica's durable log, even if it is down. Return None if the replica is corrupt or deleted."""
         node = self.roster.node_of(group, replica)
         if (group, replica) in self.roster.impaired or self.roster.hosted(node, group) != replica:
             return None
@@ -270,17 +273,17 @@ class Cluster:
 
     @property
     def whole(self) -> frozenset[NodeId]:
-        """Nodes that were healed; none while there are faults. The others may stay down."""
+        """The healed nodes. The set is empty during the fault phase. Nodes outside it may stay down."""
         return self._whole
 
     def committed(self, group: GroupId) -> int:
-        """The highest index that any replica was seen to know committed."""
+        """Return the highest commit index seen on any replica of the group."""
         return self._monitor.committed(group)
 
     # --- the run ----------------------------------------------------------------------------------------------------
 
     def run(self) -> Report:
-        """The whole course. Never raises for what it finds: the report says it."""
+        """Run all phases and return the report. A failure is recorded in the report instead of being raised."""
         failure = ""
         healed_at_us = 0
         try:
@@ -298,7 +301,7 @@ class Cluster:
             self._check_equal()
             self.application.check()
         except Exception as error:
-            # Any exception that would end a real process is a finding, and its trace is needed.
+            # Any exception that would crash a real process is a failure, and its traceback goes into the trace.
             failure = f"{type(error).__name__}: {error}"
             self.trace.add("failure", "".join(traceback.format_exception(error)))
         for node in self.nodes.values():
@@ -344,7 +347,7 @@ class Cluster:
             scheduler.step(until_us)
 
     def leader_of(self, group: GroupId) -> NodeId | None:
-        """The node of the replica that leads in the highest term."""
+        """Return the node of the leader with the highest term, or None if there is no leader."""
         found: tuple[int, NodeId] | None = None
         for node in self.nodes.values():
             handle = node.handles.get(group)
@@ -363,27 +366,29 @@ class Cluster:
         self.network.heal_among(nodes)
         self._whole = frozenset(nodes)
         for node in self.nodes.values():
-            # A leader on a full disk stays leader, and its clients would wait.
+            # Free space on every node. A leader with a full disk stays leader and would block its clients.
             node.filesystem.faults.capacity_bytes = UNLIMITED_BYTES
         for number in sorted(nodes):
             self.nodes[number].heal()
         self.application.heal()
 
     def _repair(self) -> None:
-        """Replace replicas that can't run any more. Repeated until the end, because some show only later."""
+        """Replace replicas that can no longer run. This repeats until the run ends, because some corruption is detected
+        late.
+        """
         if self.administrator is not None:
             self.administrator.repair()
             self.scheduler.after(REPAIR_AGAIN_US, self._repair)
 
     def give_empty_disk(self, node: SimulatedNode) -> None:
-        """No replica can run on the node's disk. An operator gives it an empty one, and it comes back as a new node."""
+        """Replace a disk on which no replica can run, as an operator would. The node restarts with an empty disk."""
         whole, self._whole = self._whole, frozenset()
         node.wipe(f"its operator gives it an empty disk: {node.damaged}")
         node.start()
         self._whole = whole
 
     def _draw_core(self) -> list[NodeId]:
-        """Nodes that hold a quorum of every group, counting only replicas without damage."""
+        """Choose the nodes to heal first. Their intact replicas form a quorum of every group."""
         order = self._random.sample(sorted(self.nodes), len(self.nodes))
         core: list[NodeId] = []
         if self._options.heal_some and self._random.random() < 0.6:
@@ -409,7 +414,7 @@ class Cluster:
         return len(leads) == 1 and len(last) == 1 and len(set(next(iter(last)))) == 1 and len(machines) == 1
 
     def comparable(self, group: GroupId) -> list[SimulatedNode]:
-        """The nodes of the group's replicas, except those that can't run because of damage."""
+        """Return the nodes of the group's replicas, except where corruption keeps the replica from running."""
         nodes = [self.nodes[node] for node in self.roster.nodes_of(group)]
         return [node for node in nodes if not node.beyond_repair(group)]
 
@@ -431,10 +436,10 @@ class Cluster:
                 raise Violated(f"group {spec.group}: states differ: {digests}")
 
     def example(self, group: GroupId) -> StateMachine:
-        """The state machine of any replica that runs; at the end all are equal."""
+        """Return the state machine of one running replica. At the end of a run, all replicas are equal."""
         return self.comparable(group)[0].machines[group].inner
 
 
 def was_removed(handle: GroupHandle) -> bool:
-    """Whether the replica does not run because it is not a member any more."""
+    """Return whether the replica has stopped because it was removed from its group."""
     return handle.core is not None and handle.core.status().removed

@@ -1,8 +1,7 @@
-"""Which processes hold a connection to which, and when each end hears of its closing.
+"""Simulates the connection between each pair of nodes, and when each end learns that it opened or closed.
 
-Owns the connection of each pair of nodes. Invariants: a pair has at most one connection at a time, numbered by epochs;
-each end is told when it opens and then when it closes, at times of its own; sometimes a late notice comes twice, as on
-real machines. Must not know: messages.
+A pair has at most one connection at a time, and successive connections are numbered (the epoch). Each end is notified
+separately, after its own delay. As on real machines, a late notification may arrive twice.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ from paramserver.consensus.simulation.schedule import MS, Scheduler
 Pair: TypeAlias = tuple[NodeId, NodeId]
 
 NOTICE_US = (50, 5 * MS)
-"""The kernel tells the other end that a process is gone."""
+"""The delay until the kernel notifies the other end that a process has exited."""
 SLOW_NOTICE_US = (5 * MS, 150 * MS)
 KEEPALIVE_US = (800 * MS, 4000 * MS)
-"""A silent end is given up after this long."""
+"""The delay until a keepalive detects an unresponsive peer."""
 DIAL_US = (500, 120 * MS)
-"""A process looks for its peers."""
+"""The delay until a newly started process connects to its peers."""
 REDIAL_US = (100 * MS, 500 * MS)
 
 
 class ConnectionHost(Protocol):
-    """What the connections depend on."""
+    """The network operations that `Connections` needs."""
 
     def alive(self, node: NodeId) -> bool: ...
 
@@ -43,7 +42,7 @@ class _Connection:
         self.up = False
         self.epoch = 0
         self.believed_up: set[NodeId] = set()
-        """Ends that were told that the connection is open, and not yet that it closed."""
+        """The ends that were notified of the opening but not yet of the closing."""
 
 
 class Connections:
@@ -57,32 +56,34 @@ class Connections:
         self._pairs: dict[Pair, _Connection] = {}
 
     def epoch(self, a: NodeId, b: NodeId) -> int:
-        """The number of the connection that stands; 0 when none does."""
+        """Return the epoch of the open connection, or 0 if there is none."""
         connection = self._of(a, b)
         return connection.epoch if connection.up else 0
 
     def started(self, node: NodeId, peers: list[NodeId]) -> None:
-        """A process of that node runs; it and its peers dial."""
+        """Schedule connections between a newly started node and its peers."""
         for peer in peers:
             self._of(node, peer).believed_up.discard(node)
             self._scheduler.after(self._draw(DIAL_US), lambda peer=peer: self._dial(node, peer))  # type: ignore[misc]
 
     def gone(self, node: NodeId, peers: list[NodeId], *, silent: bool) -> None:
-        """The process ended. `silent`: its machine did, too, so that peers learn of it only from a missing
-        keepalive."""
+        """Break the connections of a process that exited.
+
+        With `silent`, its machine stopped too, so the peers find out only when a keepalive fails.
+        """
         for peer in peers:
             if self._of(node, peer).up:
                 quiet = silent or not self._host.passes(node, peer)
                 self._break(node, peer, ends=(peer,), quiet=quiet)
 
     def reset(self, a: NodeId, b: NodeId) -> None:
-        """The connection closes although both ends live."""
+        """Close the connection while both processes keep running, and reconnect later."""
         if self._of(a, b).up:
             self._break(a, b, ends=(a, b), quiet=False)
             self._scheduler.after(self._draw(REDIAL_US), lambda: self._dial(a, b))
 
     def cut(self, a: NodeId, b: NodeId) -> None:
-        """Something between them does not pass any more; a keepalive may notice it."""
+        """Schedule a keepalive that breaks the connection if the link is still cut by then."""
         connection = self._of(a, b)
         if not connection.up:
             return

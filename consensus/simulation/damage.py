@@ -1,8 +1,8 @@
-"""Damages a disk while its process is down: flipped bits, and writes that went to a wrong place.
+"""Corrupts a stopped node's disk with flipped bits and misdirected writes.
 
-Owns the choice of what is damaged. Invariants: a batch of the log is damaged only if a later durable record says that
-it was durable, because otherwise a reader takes the damage for a torn tail (docs/formats.md); the same source of
-randomness damages the same bytes. Must not know: which nodes may be damaged, groups.
+A log batch is corrupted only if it is covered, which means that a later durable batch records it as durable. Recovery
+would mistake corruption in any other batch for a torn write at the end of the log. The same random state always
+corrupts the same bytes.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ class Span:
 
 
 def covered_batches(filesystem: MemoryFileSystem, directory: str) -> list[Span]:
-    """The batches that a later one says are durable, in the order in which they were written. Old ones in segments that
-    do not belong to the log any more are among them."""
+    """Return the batches that a later batch records as durable, in write order.
+
+    The result includes old batches in segments that are no longer part of the log.
+    """
     spans: list[Span] = []
     if not filesystem.exists(directory):
         return []
@@ -50,7 +52,7 @@ def covered_batches(filesystem: MemoryFileSystem, directory: str) -> list[Span]:
 
 
 def files_below(filesystem: MemoryFileSystem, directory: str) -> list[str]:
-    """Paths of all files in a folder and the folders in it."""
+    """Return the paths of all files in a directory and its subdirectories."""
     if not filesystem.exists(directory):
         return []
     found: list[str] = []
@@ -61,7 +63,9 @@ def files_below(filesystem: MemoryFileSystem, directory: str) -> list[str]:
 
 
 def flip_bits(filesystem: MemoryFileSystem, wal: str, snapshots: str, source: random.Random) -> str:
-    """Flip one bit or a few in a covered batch or in a snapshot. Returns where; empty if there is nothing to damage."""
+    """Flip a few bits in covered batches, or one bit in a snapshot. Return their locations, or "" if there is nothing
+    to corrupt.
+    """
     with filesystem.unhindered():
         files, spans = files_below(filesystem, snapshots), covered_batches(filesystem, wal)
     if files and source.random() < SNAPSHOT_CHANCE:
@@ -74,8 +78,10 @@ def flip_bits(filesystem: MemoryFileSystem, wal: str, snapshots: str, source: ra
 
 
 def misdirect(filesystem: MemoryFileSystem, wal: str, source: random.Random) -> str:
-    """Move a covered batch over another one, as if it had been written there, and leave zeros in its place. Returns
-    what was moved; empty if there is nothing to damage."""
+    """Move a covered batch over another batch and leave zeros in its place, as a misdirected write would.
+
+    Return a description of the move, or "" if there is nothing to corrupt.
+    """
     with filesystem.unhindered():
         spans = covered_batches(filesystem, wal)
     if not spans:
@@ -90,7 +96,7 @@ def misdirect(filesystem: MemoryFileSystem, wal: str, source: random.Random) -> 
 
 
 def _near_the_end(spans: list[Span], source: random.Random) -> Span:
-    """Old batches rarely matter: half of the time one of the last few."""
+    """Pick a batch. Half of the picks come from the last eight, because old batches rarely matter."""
     return source.choice(spans[-8:] if source.random() < 0.5 else spans)
 
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 
 class SimulationError(Exception):
-    """Root of the tree."""
+    """The base class of the simulator's errors."""
 
 
 class Violated(SimulationError):
-    """A promise was broken. The message says which, where and by what."""
+    """An invariant was violated. The message names the invariant and the place."""
 
 
 class Misused(SimulationError):
-    """The caller asked for a simulation that makes no sense."""
+    """The simulation was configured incorrectly."""

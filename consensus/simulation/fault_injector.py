@@ -1,8 +1,8 @@
-"""Carries faults out, and ends them.
+"""Injects the faults of a plan into the simulated cluster, and undoes each fault after its duration.
 
-Owns what each kind of fault does to the cluster, the faults that wait for an event such as an election, and the rule
-that only a minority of disks is damaged. Invariants: each fault is undone after its time, unless everything was healed
-before; faults are counted by kind when they are carried out. Must not know: how faults are drawn.
+Some faults, called ambushes, wait for an event such as an election. Disk corruption is limited to a minority of each
+group. Once the cluster starts healing, the injector neither injects nor undoes faults. Injected faults are counted by
+kind.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 Undo = Callable[[], None]
 AWAY_MS = 1000
-"""How long a node is away if it should miss an election."""
+"""How long a node stays down when it should miss an election."""
 AT_ONCE_MS = 20
-"""How long a process is away that restarts at once."""
+"""How long a process stays down when it restarts immediately."""
 NO_DESCRIPTOR_MAX = 6
-"""Most calls in a row that get no file descriptor."""
+"""The maximum number of consecutive calls that fail for lack of a file descriptor."""
 
 
 def nothing() -> None:
@@ -50,14 +50,14 @@ class FaultInjector:
             self._cluster.scheduler.at(fault.at_ms * MS, lambda fault=fault: self._come(fault))  # type: ignore[misc]
 
     def end(self) -> None:
-        """Carry out no more faults, and undo none."""
+        """Stop injecting and undoing faults."""
         self._over = True
 
     def elected(self, group: GroupId) -> None:
         self._spring(group, Moment.ELECTION)
 
     def configured(self, group: GroupId, configuration: Configuration) -> None:
-        """A leader appended a configuration that no replica had before."""
+        """Trigger the faults that wait for a configuration change. Called when a new configuration first appears."""
         if configuration.outgoing:
             self._joint.add(group)
             self._spring(group, Moment.JOINT)
@@ -72,10 +72,10 @@ class FaultInjector:
             self._cluster.scheduler.after((fault.ambush_ms or 0) * MS, lambda: self._strike(fault))
 
     def piece_arrives(self, node: NodeId) -> None:
-        """A piece of a snapshot reaches that node."""
+        """Trigger a waiting `RECEIVER` fault, because a snapshot chunk has reached `node`."""
         if self._for_receivers and not self._over:
             fault = self._for_receivers.pop(0)
-            # With some delays the piece is just being written to the disk.
+            # Vary the delay, so that the fault sometimes hits while the chunk is being written to disk.
             delay_us = fault.amount % 3 * fault.amount % (5 * MS)
             self._cluster.scheduler.after(delay_us, lambda: self._strike(replace(fault, nodes=(node,))))
 
@@ -136,8 +136,10 @@ class FaultInjector:
         return nothing
 
     def _along_majorities(self, fault: Fault) -> tuple[tuple[NodeId, NodeId], ...]:
-        """Links between the replicas that leave a group and those that join it. Each of the others is put on one
-        side."""
+        """Return the links between the replicas that leave the group and the replicas that join it.
+
+        Each replica that stays in the group is assigned to a random side.
+        """
         cluster, group = self._cluster, fault.leader_of
         if group is None:
             return ()
@@ -154,8 +156,11 @@ class FaultInjector:
         return tuple(sorted(links if one_way else [*links, *((b, a) for a, b in links)]))
 
     def _last_copies(self, fault: Fault) -> Undo | None:
-        """Cut off a minority while the others acknowledge entries. Then end the leader, and damage the disk of another
-        of those that acknowledged. The majority that is left need not know these entries."""
+        """Make the last copies of some acknowledged entries unavailable.
+
+        A minority is cut off while the other replicas commit entries. Then the leader is killed, and the disk of a
+        follower that acknowledged the entries is corrupted. The remaining majority may lack those entries.
+        """
         cluster, group = self._cluster, fault.leader_of
         lead = cluster.leader_of(group) if group is not None else None
         if group is None or lead is None:
@@ -227,7 +232,7 @@ class FaultInjector:
             faults.fail_call = faults.calls + fault.amount
         elif kind is FaultKind.FULL_DISK:
             faults.capacity_bytes = node.filesystem.used_bytes() + fault.amount
-            # Whoever opens something now gets no descriptor either, a few times.
+            # Also fail the next few calls that need a file descriptor.
             faults.no_descriptor_call = faults.descriptor_calls + 1
             faults.no_descriptor_more = fault.amount % NO_DESCRIPTOR_MAX
         elif kind is FaultKind.PAUSE:
@@ -269,7 +274,7 @@ class FaultInjector:
             elif fault.kind not in (FaultKind.SNAPSHOT, FaultKind.CLOCK_JUMP):
                 node.start()
 
-    # --- orders -----------------------------------------------------------------------------------------------------
+    # --- leadership transfers and membership changes ---
 
     def _order(self, fault: Fault, leaders: list[SimulatedNode]) -> Undo | None:
         cluster, group = self._cluster, fault.leader_of
@@ -286,7 +291,7 @@ class FaultInjector:
             0, f"is told to hand group {group} to {target}", lambda: self._transfer(leaders[-1], group, target)
         )
         if fault.amount % 5 == 0:
-            # The one that is to lead dies in the middle (fault: a transferee that dies).
+            # Kill the target during the transfer (fault: a transferee that dies).
             host = cluster.nodes[cluster.roster.node_of(group, target)]
             delay_us = fault.amount % 40 * MS
             cluster.scheduler.after(delay_us, lambda: self._unless_over(lambda: host.kill("killed as it is to lead")))

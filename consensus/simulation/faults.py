@@ -1,8 +1,7 @@
-"""Kinds of faults, and faults as values.
+"""Defines the kinds of faults and the `Fault` value.
 
-Invariants: a fault holds everything that is needed to carry it out again, so that a plan can be shortened and run
-again; which node leads is looked up when the fault is carried out. Must not know: how faults are drawn (plans.py),
-carried out and undone (fault_injector.py).
+A `Fault` holds everything needed to inject it again, so a plan can be shortened and replayed. Only the current leader
+is looked up at injection time. `plans.py` generates faults, and `fault_injector.py` injects them.
 """
 
 from __future__ import annotations
@@ -15,61 +14,63 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 
 class FaultKind(Enum):
     KILL = "kill"
-    """The process ends at once; what it wrote stays in the page cache."""
+    """The process is killed. Its unsynced writes survive in the page cache."""
     KILL_POWER = "kill, restart, power cut"
-    """The process ends and restarts at once. It recovers data that was never synced, and then the machine loses
-    power."""
+    """The process is killed and restarts immediately. It recovers unsynced data, and then the machine loses power."""
     POWER = "power cut"
-    """The machine ends: what was not synced is lost, or torn."""
+    """The machine loses power. Unsynced writes are lost or torn."""
     POWER_DURING_IO = "power cut during io"
-    """The same, in the middle of one of the next IO calls."""
+    """The machine loses power during one of the next I/O calls."""
     RESTART_ALL = "everything restarts"
-    """All processes, or all machines, end at the same moment and come back together (fault: a power cut of the whole
-    cluster, everything restarts at once)."""
+    """All processes or all machines stop at the same moment and restart together (fault: a power cut of the whole
+    cluster, everything restarts at once).
+    """
     SYNC_FAILS = "failing sync"
-    """The next sync fails; the process must end by itself."""
+    """The next sync fails, and the process must exit."""
     WRITE_FAILS = "failing io"
-    """One of the next IO calls fails; the process must end by itself, or do without."""
+    """One of the next I/O calls fails. The process must exit or tolerate the failure."""
     PAUSE = "pause"
-    """SIGSTOP, then SIGCONT; connections stand."""
+    """The process gets SIGSTOP and later SIGCONT. Its connections stay open."""
     STALL = "stalled loop"
-    """The host's thread hangs; the disk and the worker threads go on (fault: a stalled event loop)."""
+    """The main thread hangs while the disk and worker threads continue (fault: a stalled event loop)."""
     CLOCK = "clock drift"
     """The monotonic clock runs too fast or too slow for a while."""
     CLOCK_JUMP = "clock jump"
-    """The clock is suddenly later, by up to hours, as after a suspended machine. A monotonic one never goes back, and
-    nothing here reads another."""
+    """The clock jumps forward by up to five hours, as after a suspend. It never jumps back, because the simulated code
+    reads only the monotonic clock.
+    """
     CUT = "cut"
-    """Nothing passes on some links, in the given direction; connections stand until a keepalive notices."""
+    """Some links carry no traffic in the given direction. Connections stay open until a keepalive fails."""
     RESET = "reset"
-    """Connections close, and come back."""
+    """Connections close and are reopened."""
     CLOG = "clog"
-    """What is sent over some links is late."""
+    """Messages on some links are delayed."""
     SLOW_DISK = "slow disk"
     FULL_DISK = "full disk"
-    """Files can't grow beyond what they are now, and a little."""
+    """The disk has little or no free space."""
     FLIP = "bit flip"
-    """The process ends, and a bit of its durable data is flipped before it comes back."""
+    """The process is killed, and bits of its durable data are flipped before it restarts."""
     MISDIRECT = "misdirected write"
-    """The process ends, and a batch of its log is at another place when it comes back."""
+    """The process is killed, and a batch of its log is moved to a wrong offset before it restarts."""
     SNAPSHOT = "snapshot"
-    """A snapshot is due now."""
+    """The node is asked to take snapshots immediately."""
     RECEIVER = "receiver struck"
-    """The next node that is sent a piece of a snapshot ends in the middle of it (fault: a snapshot transfer that is
-    cut)."""
+    """The next node to receive a snapshot chunk crashes during the transfer (fault: a snapshot transfer that is cut).
+    """
     CLIENTS = "client crash"
     """Some clients crash, and never repeat their requests."""
     TRANSFER = "transfer"
-    """A leader is told to hand over."""
+    """A leader is asked to transfer leadership."""
     MEMBERS = "membership change"
-    """An administrator changes who belongs to a group."""
+    """The administrator changes a group's membership."""
     SPLIT = "cut along majorities"
     """The voters of a group's old configuration are cut off from those of the new one."""
     LAST_COPIES = "last copies"
-    """A minority is cut off for a moment. Then a replica is damaged that holds entries acknowledged meanwhile, and the
-    leader ends."""
+    """A minority is cut off briefly while entries commit. Then a follower with those entries is corrupted, and the
+    leader is killed.
+    """
     WIPE = "wiped disk"
-    """The machine ends, and its disk is empty when it comes back: its replicas are removed and made anew."""
+    """The machine restarts with an empty disk. Its replicas are removed and recreated."""
 
 
 LINK_KINDS = frozenset({FaultKind.CUT, FaultKind.RESET, FaultKind.CLOG})
@@ -80,9 +81,9 @@ class Moment(Enum):
 
     ELECTION = "its election"
     JOINT = "a joint configuration"
-    """The leader appended it, and no other replica has it yet."""
+    """The leader has appended a joint configuration, and no other replica has it yet."""
     FINAL = "the end of a joint configuration"
-    """The leader appended the configuration that follows it."""
+    """The leader has appended the configuration that ends the joint configuration."""
 
 
 DAMAGE_KINDS = frozenset({FaultKind.FLIP, FaultKind.MISDIRECT, FaultKind.WIPE})
@@ -91,8 +92,10 @@ DAMAGE_KINDS = frozenset({FaultKind.FLIP, FaultKind.MISDIRECT, FaultKind.WIPE})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """`leader_of`: the fault hits the node that leads this group, in addition to `nodes`. `links` are (from, to).
-    `for_ms`: the fault is undone after this time (the process restarts or resumes, the link is healed)."""
+    """One fault, injected at `at_ms` and undone `for_ms` later (the process restarts or resumes, or the link heals).
+
+    The fault affects `nodes`, and also the leader of the group `leader_of`. Each item of `links` is (from, to).
+    """
 
     at_ms: int
     kind: FaultKind
@@ -101,12 +104,19 @@ class Fault:
     leader_of: GroupId | None = None
     links: tuple[tuple[NodeId, NodeId], ...] = ()
     ambush_ms: int | None = None
-    """If set, the fault waits from `at_ms` on for the next `moment` of the group `leader_of`, and comes this long after
-    it."""
+    """If set, the fault waits for the first `moment` in group `leader_of` after `at_ms`, and is injected this long
+    after that event.
+    """
     moment: Moment = Moment.ELECTION
     amount: int = 0
-    """IO calls until a power cut or an error; extra delay in ms of a clogged link or a slow disk; drift in ppm; ms
-    of a jump; free bytes of a full disk; anything else that the kind draws from."""
+    """A parameter whose meaning depends on the kind:
+
+    * Power cut during I/O, or I/O error: the number of I/O calls before the fault.
+    * Clogged link, slow disk or clock jump: the delay or jump in milliseconds.
+    * Clock drift: the drift in ppm.
+    * Full disk: the number of free bytes.
+    * Other kinds: a number from which random choices are derived.
+    """
 
     def describe(self) -> str:
         parts = [self.kind.value]

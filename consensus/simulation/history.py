@@ -1,8 +1,10 @@
-"""What clients of one group asked for and were answered, and whether it fits together.
+"""Records the requests and responses of one group's clients, and checks them at the end of a run.
 
-Owns the promises: the place of each line, and the histories of the register and the counter. Invariants checked at the
-end: every acknowledged line stands where its answer said, none twice; what was acknowledged before something was asked
-for stands before it; the histories are linearizable. Must not know: clients, replication.
+Every command appends one line to the ledger (see `ledger.py`). The checks are:
+
+* Every acknowledged line is at the position that its response reported, and no line appears twice.
+* A line that was acknowledged before another line was requested has the lower position.
+* The histories of the register and the counter are linearizable.
 """
 
 from __future__ import annotations
@@ -16,12 +18,12 @@ from paramserver.consensus.simulation.ledger import Ledger
 from paramserver.consensus.simulation.linearizability import FOREVER, Answer, Counter, Operation, Register, check
 
 SHOWN = 25
-"""Operations of a history that are shown before and with the one that nothing explains."""
+"""The number of operations that a linearizability failure prints."""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """An acknowledged line. Times in microseconds of virtual time."""
+    """An acknowledged ledger line. Times are in microseconds of virtual time."""
 
     client: int
     sequence: int
@@ -31,12 +33,12 @@ class Line:
 
 
 class History:
-    """Of one group."""
+    """The client operations of one group."""
 
     def __init__(self, group: GroupId) -> None:
         self.group = group
         self.undecided = 0
-        """Histories that took too much work to judge."""
+        """The number of histories on which the checker reached its work limit."""
         self._lines: dict[tuple[int, int], Line] = {}
         self._register: list[Operation] = []
         self._counter: list[Operation] = []
@@ -49,33 +51,33 @@ class History:
 
     @property
     def operations(self) -> int:
-        """Answers that were, or will be, checked."""
+        """The number of responses that `check` covers."""
         return len(self._lines) + sum(each.action == "read" for each in (*self._register, *self._counter))
 
     def promised(self, line: Line) -> bool:
-        """An answer named the place of a line. False: another answer did before."""
+        """Record the acknowledged position of a line. Return False if the line was acknowledged before."""
         known = self._lines.setdefault((line.client, line.sequence), line)
         if known.position != line.position:
             raise Violated(f"group {self.group}: {line} was promised another position before: {known}")
         return known is line
 
     def change(self, operation: Operation) -> None:
-        """A write of the register, or an addition to the counter, with its answer."""
+        """Record a write to the register or an addition to the counter, with its result."""
         (self._register if operation.action == "write" else self._counter).append(operation)
 
     def unknown(self, client: int, sequence: int, operation: Operation) -> None:
-        """The client will never know, nor ask again."""
+        """Record an operation whose client crashed before it learned the outcome."""
         self._unknown.append((client, sequence, operation))
 
     def read(self, register: int, counter: int, asked_us: int, answered_us: int, who: str) -> None:
-        """One read of both, which are judged apart."""
+        """Record a read of both the register and the counter. The two values are checked separately."""
         self._register.append(Operation("read", None, register, asked_us, answered_us, who))
         self._counter.append(Operation("read", None, counter, asked_us, answered_us, who))
 
-    # --- judging ----------------------------------------------------------------------------------------------------
+    # --- checks ---
 
     def check(self, ledger: Ledger) -> None:
-        """Against the state that all replicas agree on. Raises `Violated`."""
+        """Check the history against the final ledger, on which all replicas agree. Raises `Violated`."""
         if len(set(ledger.lines)) != len(ledger.lines):
             twice = sorted({line for line in ledger.lines if ledger.lines.count(line) > 1})
             raise Violated(f"group {self.group}: lines stand twice: {twice}")
@@ -89,8 +91,10 @@ class History:
         self._check_history("counter", self._counter, Counter())
 
     def _resolve(self, ledger: Ledger) -> None:
-        """Whether what crashed clients asked for was done at last, the state tells: histories that leave it open take
-        the checker very long."""
+        """Use the final ledger to decide which operations of crashed clients took effect.
+
+        Leaving these outcomes unknown would make the linearizability check very slow.
+        """
         for client, sequence, operation in self._unknown:
             last, _, answered = ledger.last.get(client, (0, 0, 0))
             if last == sequence:
@@ -99,7 +103,7 @@ class History:
         self._unknown.clear()
 
     def _check_order(self) -> None:
-        """A line that was acknowledged before another one was requested must stand before it."""
+        """Check that a line acknowledged before another line was requested has the lower position."""
         by_end = sorted(self._lines.values(), key=lambda line: line.acknowledged_us)
         ended, highest = 0, -1
         for line in sorted(self._lines.values(), key=lambda line: line.asked_us):

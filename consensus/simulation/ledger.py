@@ -1,8 +1,8 @@
-"""The state machine that the simulator brings along: a ledger, a register and a counter, each command exactly once.
+"""The simulator's default state machine: an append-only list of commands (the ledger), a register and a counter.
 
-Owns the encoding of its commands and of its snapshot. Invariants: deterministic; every command of a client is a line of
-the ledger, and may change the register or the counter too; a client's command n is taken only after its command n - 1;
-a repeated one has no effect and is answered as it was the first time. Must not know: replication.
+Every command appends one line to the ledger, and may also change the register or the counter. The machine is
+deterministic and applies each command exactly once. It accepts a client's command n only after that client's command n
+- 1. Repeating the latest command has no effect and returns the original result.
 """
 
 from __future__ import annotations
@@ -25,18 +25,20 @@ EMPTY = bytes(16)
 
 class Op(IntEnum):
     LINE = 0
-    """Only a line of the ledger."""
+    """Only appends a line to the ledger."""
     WRITE = 1
-    """The register takes the value."""
+    """Sets the register to the value."""
     ADD = 2
-    """The value is added to the counter; answered with the sum."""
+    """Adds the value to the counter and returns the sum."""
     READ = 3
-    """Never a command: a read of register and counter, by read index."""
+    """Reads the register and the counter using a read index. A read is never logged as a command."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a client's command stands in the ledger, from 0, and what it answers. `repeated`: it stood there before."""
+    """The result of a command: its zero-based position in the ledger and its return value. `repeated` is True for a
+    duplicate.
+    """
 
     position: int
     repeated: bool
@@ -45,18 +47,18 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class OutOfOrder:
-    """The client's last command was not the one before; nothing was taken."""
+    """The result of a command that was ignored because its sequence number does not follow `last`."""
 
     last: int
 
 
 def encode(client: int, sequence: int, filler: bytes, op: Op = Op.LINE, value: int = 0) -> bytes:
-    """`sequence` counts from 1."""
+    """Encode a command. `sequence` starts at 1."""
     return _COMMAND.pack(client, sequence, op, value) + filler
 
 
 class Ledger:
-    """`paramserver.consensus.runtime.interface.StateMachine`."""
+    """The ledger, as a `paramserver.consensus.runtime.interface.StateMachine`."""
 
     def __init__(self) -> None:
         self.register = 0
@@ -64,9 +66,9 @@ class Ledger:
         self.lines: list[tuple[int, int]] = []
         """(client, sequence) of each line."""
         self._chain: list[bytes] = []
-        """Digest over each line's content and all before."""
+        """For each line, a digest of that line and all earlier lines."""
         self.last: dict[int, tuple[int, int, int]] = {}
-        """client -> (sequence, position, answered value) of its last command."""
+        """Maps each client to the (sequence, position, return value) of its last command."""
 
     def apply(self, entry: Entry) -> Place | OutOfOrder:
         client, sequence, op, value = _COMMAND.unpack_from(entry.payload)
@@ -88,7 +90,7 @@ class Ledger:
         return Place(position, False, answered)
 
     def digest(self) -> bytes:
-        """Of all commands in their order; the register and the counter follow from these."""
+        """Return a digest of all commands in order. The commands also determine the register and the counter."""
         return self._chain[-1] if self._chain else EMPTY
 
     def snapshot(self) -> Iterator[Payload]:

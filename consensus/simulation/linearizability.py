@@ -1,14 +1,16 @@
-"""Whether a history of operations could have come from one copy of the data (Herlihy and Wing).
+"""Checks whether a history of operations on a register or a counter is linearizable (Herlihy and Wing).
 
-Owns the checker and the objects it knows: a register and a counter. The search is that of Wing and Gong as Lowe
-improved it ("Testing for linearizability", 2017): operations take effect one at a time, between being asked for and
-being answered; what was seen before is not tried again. It goes through the history in the order of time and keeps
-every state that the object may be in, with the set of operations under way that already took effect in it. An operation
-takes effect as late as possible: only when an answer asks for it. One whose outcome is unknown may do so at any later
-time, or never.
+A history is linearizable if each operation can be treated as taking effect at one instant between its request and its
+response. For example, if write(1) returns at 10 ms and there are no other writes, a read that starts at 11 ms must
+return 1. A read that overlaps the write may return 0 or 1.
 
-Invariants: exact, within a stated amount of work; beyond it the verdict is "undecided", never a wrong one. Histories of
-different objects are checked apart, which is sound (linearizability is local). Must not know: who made the history.
+The search is Wing and Gong's, with Lowe's improvements ("Testing for linearizability", 2017). It walks the history in
+time order and keeps every possible configuration. A configuration is a state of the object plus the set of pending
+operations that have already taken effect. An operation takes effect as late as possible, when a response requires it.
+An operation with an unknown outcome may take effect at any later time, or never.
+
+The verdict is exact. If the search exceeds its work limit, the verdict is "undecided". Each object is checked
+separately, which is sound because linearizability is a local property.
 """
 
 from __future__ import annotations
@@ -21,13 +23,13 @@ from paramserver.consensus.core.dataclass import dataclass
 
 State: TypeAlias = Hashable
 WORK_MAX = 200_000
-"""Steps of the search in one history."""
+"""The maximum number of search steps per history."""
 FOREVER = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """`result` is what was answered; it means nothing while `answered_us` is None (unknown outcome)."""
+    """One client operation. If `answered_us` is None, the outcome is unknown and `result` is ignored."""
 
     action: str
     argument: Any
@@ -44,16 +46,16 @@ class Operation:
 
 
 class Kind(Protocol):
-    """An object by its sequential behaviour."""
+    """The sequential specification of an object."""
 
     initial: State
 
     def apply(self, state: State, operation: Operation) -> tuple[State, Any]:
-        """(the state after it, what it answers)."""
+        """Return the state after the operation, and the operation's result."""
 
 
 class Register:
-    """`write(value)` answers None, `read()` the value."""
+    """A register. `write(value)` returns None, and `read()` returns the value."""
 
     initial: State = 0
 
@@ -64,7 +66,7 @@ class Register:
 
 
 class Counter:
-    """`add(amount)` answers the sum after it, `read()` the sum."""
+    """A counter. `add(amount)` returns the new sum, and `read()` returns the sum."""
 
     initial: State = 0
 
@@ -83,7 +85,7 @@ class Answer(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`stuck`: the operation whose answer nothing explains. `work`: steps it took."""
+    """The result of a check. `stuck` is the operation whose result no valid order explains. `work` counts search steps."""
 
     answer: Answer
     work: int
@@ -91,11 +93,11 @@ class Verdict:
 
 
 Configuration: TypeAlias = tuple[State, frozenset[int]]
-"""A state, and which of the operations under way took effect on the way to it."""
+"""A state, and the pending operations that have already taken effect in it."""
 
 
 def check(history: Iterable[Operation], kind: Kind, *, work_max: int = WORK_MAX) -> Verdict:
-    """Of one object. Reads whose outcome is unknown say nothing and are left out."""
+    """Check the history of one object. Reads with an unknown outcome constrain nothing and are ignored."""
     operations = [each for each in history if each.answered_us is not None or each.action != "read"]
     return _Search(operations, kind, work_max).run()
 
@@ -111,7 +113,7 @@ class _Search:
         self._work_max = work_max
         self._work = 0
         self._pending: list[int] = []
-        """Operations under way, in the order in which they were asked for; unknown ones stay for ever."""
+        """The pending operations in request order. Operations with an unknown outcome stay pending forever."""
 
     def run(self) -> Verdict:
         configurations: set[Configuration] = {(self._kind.initial, frozenset())}
@@ -129,8 +131,10 @@ class _Search:
         return Verdict(Answer.LINEARIZABLE, self._work)
 
     def _events(self) -> list[tuple[int, bool]]:
-        """(operation, whether it is its answer) in the order of time. What was asked at the very moment of an answer
-        overlaps it."""
+        """Return (operation number, is a response) pairs in time order.
+
+        At equal times requests come before responses, so the two operations count as overlapping.
+        """
         events = []
         for number, operation in enumerate(self._operations):
             events.append((operation.asked_us, 0, number))
@@ -139,12 +143,12 @@ class _Search:
         return [(number, bool(is_answer)) for _, is_answer, number in sorted(events)]
 
     def _answered(self, configurations: set[Configuration], number: int) -> set[Configuration]:
-        """Every configuration in which the operation has taken effect, with the answer that was given."""
+        """Return every configuration in which operation `number` has taken effect with its recorded result."""
         found: set[Configuration] = set()
         reads = frozenset(each for each in self._pending if self._operations[each].action == "read")
         seen = _Seen(frozenset(each for each in self._pending if self._operations[each].answered_us is None), reads)
         changes = [each for each in self._pending if each not in reads]
-        # Those with fewer changes come first, so that what they make needless is never looked at.
+        # Search breadth-first, so that configurations with fewer changes come first and let `seen` prune later ones.
         level = {each for each in map(self._with_reads(reads), configurations) if seen.add(each)}
         while level:
             following: set[Configuration] = set()
@@ -163,7 +167,10 @@ class _Search:
         return found
 
     def _with_reads(self, reads: frozenset[int]) -> Callable[[Configuration], Configuration]:
-        """A read that answers what the state is now takes effect now: it changes nothing, and need not come later."""
+        """Return a function that applies every pending read whose result matches the current state.
+
+        Applying a read early is safe, because a read changes nothing.
+        """
 
         def close(configuration: Configuration) -> Configuration:
             state, effective = configuration
@@ -173,7 +180,9 @@ class _Search:
         return close
 
     def _effect(self, state: State, number: int) -> tuple[State] | None:
-        """The state after the operation took effect; None when it would have answered something else."""
+        """Return the state after the operation in a 1-tuple, or None if its result would differ from the recorded
+        result.
+        """
         self._work += 1
         if self._work > self._work_max:
             raise _TooMuch
@@ -185,9 +194,12 @@ class _Search:
 
 
 class _Seen:
-    """Configurations that need no second look. Of two that differ only in unknown operations and reads, one that did
-    fewer of those and more of these can do all that the other can: what is unknown may still take effect later, or
-    never, and a read that is done asks for nothing more."""
+    """The visited configurations, used to prune the search.
+
+    Suppose that configurations A and B differ only in their applied reads and unknown-outcome operations. B is
+    redundant if A has applied a subset of B's unknown-outcome operations and a superset of B's reads. A can still apply
+    the other unknown-outcome operations later, and an applied read imposes no further constraint.
+    """
 
     def __init__(self, unknown: frozenset[int], reads: frozenset[int]) -> None:
         self._unknown = unknown
@@ -196,7 +208,7 @@ class _Seen:
         self._kept: dict[tuple[State, frozenset[int]], list[tuple[frozenset[int], frozenset[int]]]] = {}
 
     def add(self, configuration: Configuration) -> bool:
-        """False: it is known, or needless."""
+        """Add a configuration. Return False if it was already visited or is redundant."""
         state, effective = configuration
         kept = self._kept.setdefault((state, effective - self._both), [])
         used, done = effective & self._unknown, effective & self._reads

@@ -1,7 +1,4 @@
-"""The generic load of a simulated cluster: ledgers, and clients of them.
-
-Owns the clients of all groups and their histories. Must not know: how a client goes about it, faults.
-"""
+"""The default workload of a simulated cluster: one ledger per group, with its clients and their history."""
 
 from __future__ import annotations
 
@@ -55,7 +52,9 @@ class CountingListener:
 
 
 class LedgerLoad:
-    """`Application`: a ledger in every group, `clients` clients each, `commands` commands a client after healing."""
+    """An `Application` with a ledger and `clients` clients per group. Each client completes `commands` commands after
+    the faults end.
+    """
 
     def __init__(self, *, seed: int, clients: int, commands: int) -> None:
         self._seed = seed

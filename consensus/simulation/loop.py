@@ -1,9 +1,10 @@
-"""An asyncio event loop on virtual time, so that asynchronous parts of a process run in the simulator as they are.
+"""An asyncio event loop on virtual time, which lets the simulator run asynchronous code unchanged.
 
-Owns the callbacks that one simulated process has ready. Invariants: a loop runs only inside an event of its process, so
-a process that is paused or gone runs nothing; callbacks run in the order in which they were made ready; tasks and
-futures hash by their number, so that sets of them are walked in the same order in every run. Must not know: what runs
-on it. Sockets, threads, signals and processes are not offered.
+Each simulated process has its own loop. The loop runs only inside an event of that process, so a paused or dead process
+runs nothing. Callbacks run in the order in which they became ready. Tasks and futures hash by a serial number, so sets
+of them iterate in the same order in every run.
+
+The loop does not support sockets, threads, signals or subprocesses.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from typing import Any
 from paramserver.consensus.simulation.errors import Violated
 
 CLOSING_ROUNDS = 3
-"""A task may wait for another one when it is told to end."""
+"""How often `close` cancels the remaining tasks. A cancelled task may wait for another task, so once is not enough."""
 
 
 class _Numbered:
-    """Hashes by a number that its loop gives."""
+    """A mixin that hashes an object by a serial number from its loop."""
 
     _number: int
 
@@ -41,13 +42,16 @@ class _Future(_Numbered, asyncio.Future[Any]):
 
 class _Task(_Numbered, asyncio.Task[Any]):
     def __init__(self, coroutine: Coroutine[Any, Any, Any], *, loop: VirtualLoop, name: str | None) -> None:
-        # Registered, by hash, in the constructor.
+        # Set the number first, because the base constructor hashes the task to register it.
         self._number = loop.number()
         super().__init__(coroutine, loop=loop, name=name)
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """`later(delay_us, action)` runs an action as an event of the process, unless that life of it is over."""
+    """The event loop of one simulated process.
+
+    `later(delay_us, action)` must run `action` as an event of the process, or drop it if the process has exited since.
+    """
 
     def __init__(self, later: Callable[[int, Callable[[], None]], None], now_us: Callable[[], int]) -> None:
         self._later = later
@@ -65,7 +69,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """For code of the process that an event runs directly: it may make tasks."""
+        """Make this the running loop, so that code called directly from a simulator event can create tasks."""
         before = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
         try:
@@ -91,7 +95,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             self._later(0, self._run_ready)
 
     def close(self) -> None:
-        """The simulation is over: end what still waits, here and now and not when the collector finds it."""
+        """Cancel the remaining tasks at the end of the simulation, instead of leaving them to the garbage collector."""
         self._later = _never
         with self.running():
             for _ in range(CLOSING_ROUNDS):
@@ -101,7 +105,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                     self._ready.popleft()._run()
         self.problems.clear()
 
-    # --- AbstractEventLoop, as far as it makes sense here
+    # --- the supported part of AbstractEventLoop ---
 
     def time(self) -> float:
         return self._now_us() / 1_000_000
@@ -164,7 +168,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._tasks.pop(task, None)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """A task that was dropped with its process is no finding; one that failed unseen is."""
+        """Record unhandled task exceptions. Ignore pending tasks that were destroyed with their process."""
         if "exception" in context:
             self.problems.append(context["exception"])
 
@@ -174,5 +178,5 @@ def _never(_delay_us: int, _action: Callable[[], None]) -> None:
 
 
 def virtual_loop(later: Callable[[int, Callable[[], None]], None], now_us: Callable[[], int]) -> VirtualLoop:
-    """See `VirtualLoop`; what it leaves out of an event loop raises NotImplementedError."""
+    """Create a `VirtualLoop`. Its unsupported event loop methods raise NotImplementedError."""
     return VirtualLoop(later, now_us)  # type: ignore[abstract]

@@ -1,8 +1,8 @@
-"""The network between nodes: delay, loss, duplication, reordering, cut and clogged links.
+"""Simulates the network between nodes, with delay, loss, duplication, reordering, and cut or slow links.
 
-Owns what is under way. Invariants: what arrives was sent; over `ordered` links each channel is a stream that loses
-nothing but with its connection (what meets a cut link waits for it to heal); otherwise each message travels alone, may
-be lost, doubled, and arrive in another life of its receiver. Must not know: what messages mean.
+The network never invents messages. If the profile is `ordered`, each channel behaves like a TCP stream. It loses
+messages only when its connection breaks, and messages on a cut link wait until the link heals. Otherwise each message
+is sent independently. It may be lost, duplicated, or delivered after its receiver has restarted.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from paramserver.consensus.transport.interface import (
 
 Link: TypeAlias = tuple[NodeId, NodeId]
 Wire: TypeAlias = Callable[[NodeId, Sequence[Envelope]], Sequence[Envelope]]
-"""What encoding and parsing makes of the envelopes of a node."""
+"""A function that encodes a node's envelopes and returns the decoded result."""
 
 
 class Host(Protocol):
@@ -55,14 +55,14 @@ class Network:
         self._trace = trace
         self._wire = wire
         self.piece_arrives: Callable[[NodeId], None] = lambda _: None
-        """Told of each piece of a snapshot that reaches a node."""
+        """Called for each snapshot chunk that reaches a node."""
         self._hosts: dict[NodeId, Host] = {}
         self._receivers: dict[NodeId, Receiver] = {}
         self._cuts: Counter[Link] = Counter()
         self._lag_us: Counter[Link] = Counter()
         self._last_arrival_us: dict[tuple[Link, Channel], int] = {}
         self._stuck: dict[Link, list[tuple[int, Channel, Sequence[Envelope]]]] = {}
-        """What arrived at a cut ordered link: (epoch, channel, envelopes)."""
+        """The messages that wait on each cut ordered link, as (epoch, channel, envelopes)."""
 
     # --- nodes ------------------------------------------------------------------------------------------------------
 
@@ -94,7 +94,7 @@ class Network:
                 self._release(link)
 
     def heal_among(self, nodes: Collection[NodeId]) -> None:
-        """Links between these nodes are fine from now on; those of others stay as they are."""
+        """End all faults on the links between these nodes. Other links keep their faults."""
         links = {link for link in [*self._cuts, *self._lag_us] if link[0] in nodes and link[1] in nodes}
         self.heal([link for link in sorted(links) for _ in range(self._cuts[link])])
         for link in links:
@@ -103,11 +103,11 @@ class Network:
         self._rough_profile, self.profile = self._rough_profile, self._rough_profile.calm()
 
     def profile_of(self, *nodes: NodeId) -> Profile:
-        """The surroundings of a node, or of a link."""
+        """Return the conditions that apply to one node, or to the link between two nodes."""
         return self._rough_profile if self._rough and not self._rough.isdisjoint(nodes) else self.profile
 
     def clog(self, links: Sequence[Link], lag_ms: int) -> None:
-        """Negative takes the same lag away again."""
+        """Add `lag_ms` of delay to the links. A negative value removes the delay again."""
         for link in links:
             self._lag_us[link] += lag_ms * MS
 
@@ -180,7 +180,7 @@ class Network:
                 self.piece_arrives(target)
 
     def _release(self, link: Link) -> None:
-        """A healed stream delivers what waited, in order, if the connection lived through it."""
+        """Deliver the messages that waited on a healed link, in order, if their connection is still open."""
         for epoch, _, envelopes in self._stuck.pop(link, []):
             if self.connections.epoch(*link) == epoch:
                 self._deliver(*link, envelopes)
@@ -193,7 +193,7 @@ class Network:
 
 
 class SimulatedTransport:
-    """`paramserver.consensus.transport.interface.Transport` of one life of a process."""
+    """A `paramserver.consensus.transport.interface.Transport` that lasts until its process exits."""
 
     def __init__(self, network: Network, node: NodeId, watch: Callable[[Sequence[Envelope]], None]) -> None:
         self._network = network
@@ -210,7 +210,7 @@ class SimulatedTransport:
 
 
 def describe(envelope: Envelope) -> str:
-    """One message in a few words: what differs between messages of its kind."""
+    """Return a short description of a message for the trace."""
     message = envelope.message
     if isinstance(message, NodeHeartbeat | NodeHeartbeatAnswer):
         return _describe_pair(message)

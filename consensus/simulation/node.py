@@ -1,9 +1,8 @@
-"""One simulated process: the real runtime, log and snapshots over a disk in memory, with crash and restart.
+"""Simulates one server process, which runs the real runtime, log and snapshot code on an in-memory disk.
 
-Owns a node's disk, its restarts, and the guard around everything that runs in it. Invariants: an event that was
-scheduled before a restart never runs after it; nothing runs while the process is paused; an exception either ends the
-process, as it would end a real one, or is a bug and ends the simulation. Must not know: why it is crashed, what its
-groups are for.
+The process can crash and restart, and each run of it is called a life. An event scheduled in one life never runs in a
+later life. Nothing runs while the process is paused. A storage failure stops the process, as it would stop a real
+server. Any other exception is a bug and ends the simulation.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from paramserver.consensus.storage.snapshots import SnapshotFiles
 
 DIRECTORY = "/data"
 CLUSTER = b"simulated-------"
-"""16 bytes."""
+"""The cluster id, which must be 16 bytes long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +62,7 @@ class GroupSpec:
 
 @dataclass(frozen=True, slots=True)
 class SimulationContext:
-    """What all nodes of a simulation share."""
+    """The objects and options that all nodes of a simulation share."""
 
     seed: int
     scheduler: Scheduler
@@ -77,22 +76,22 @@ class SimulationContext:
     wal_options: WalOptions
     snapshot_chunk_bytes: int
     replicated: bool = False
-    """Durability `replicated`."""
+    """Whether the nodes run with durability `replicated`."""
 
 
 class Owner(Protocol):
-    """The owner of the node."""
+    """The callbacks through which a node reports to its cluster."""
 
     def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        """A new, empty state machine and a listener, for a start of that replica."""
+        """Return an empty state machine and a listener for a replica that is starting."""
 
     def running(self, node: SimulatedNode) -> None:
-        """All groups were added. Called at each start, before the first event."""
+        """Called at each start, after all groups were added and before the first event."""
 
     def recovered(self, node: SimulatedNode, recovery: Recovery) -> None: ...
 
     def stopped(self, node: SimulatedNode, reason: str) -> None:
-        """The process ends. Called while its groups can still be read."""
+        """Called when the process exits, while its groups can still be read."""
 
     def after_event(self, node: SimulatedNode) -> None: ...
 
@@ -104,15 +103,15 @@ class SimulatedNode:
         self.handles: dict[GroupId, GroupHandle] = {}
         self.machines: dict[GroupId, WitnessedMachine] = {}
         self._creating: set[GroupId] = set()
-        """Groups of which a replica is being created here. Another order to create one is refused."""
+        """The groups for which a replica is being created here. A second request for the same group is rejected."""
         self.durable: dict[GroupId, DurableLog] = {}
         self.disk_lag_us = 0
         self.read_back = 0
         """Entries that were read back from the log on disk and not counted yet."""
         self.wipes = 0
-        """How often its disk was lost with all that it held."""
+        """The number of times that the node's disk was wiped."""
         self.damaged = ""
-        """Why replicas that the disk does not name, or all of them, can't run on it."""
+        """A description of disk corruption that may affect any replica on this node, or "" if there is none."""
         self._context = context
         self._owner = owner
         self._random = stream(context.seed, f"node {node}")
@@ -121,7 +120,7 @@ class SimulatedNode:
         self._paused = False
         self._stalled = False
         self._backlog: list[tuple[str, Callable[[], None]]] = []
-        """Events of the host's thread that wait while the process is paused or stalled."""
+        """The main thread's events that wait while the process is paused or stalled."""
         self._thread_backlog: list[Callable[[], None]] = []
         self._name = f"n{node}"
         drift_max = context.network.profile.drift_ppm_max
@@ -132,7 +131,10 @@ class SimulatedNode:
         )
 
     def look_whole(self) -> None:
-        """Note which damaged replicas have recovered: those that run and are not forgetful."""
+        """Mark corrupted replicas as recovered once they run and are no longer forgetful.
+
+        A forgetful replica may have lost acknowledged entries, and does not count until it is resynchronized.
+        """
         impaired = self._context.roster.impaired
         for group, handle in self.handles.items():
             if (group, handle.replica) in impaired and handle.core is not None:
@@ -142,7 +144,7 @@ class SimulatedNode:
                     self._context.trace.add(self._name, f"replica {handle.replica} of group {group} is whole")
 
     def beyond_repair(self, group: GroupId) -> bool:
-        """Whether the replica that should be here does not run, and never will."""
+        """Return whether this node's replica of the group is permanently unable to run."""
         if self._runtime is None:
             return bool(self.damaged)
         if not self._context.roster.hosted(self.node, group):
@@ -152,7 +154,7 @@ class SimulatedNode:
 
     @property
     def needs_an_empty_disk(self) -> bool:
-        """Whether damage that may have hit any replica keeps one from running."""
+        """Whether a replica cannot run because of corruption that may affect the entire disk."""
         return bool(self.damaged) and any(map(self.beyond_repair, self._context.roster.groups))
 
     def want_snapshots(self) -> None:
@@ -175,8 +177,9 @@ class SimulatedNode:
         return self._paused or self._stalled
 
     def later(self, delay_us: int, what: str, action: Callable[[], None]) -> None:
-        """Run something on this process's main thread, unless the process ends before. `what` goes into the trace,
-        unless it is empty."""
+        """Run `action` on the process's main thread, unless the process exits first. A non-empty `what` is added to the
+        trace.
+        """
         life = self._life
 
         def fire() -> None:
@@ -194,8 +197,7 @@ class SimulatedNode:
         self._context.scheduler.after(delay_us, fire)
 
     def on_thread(self, delay_us: int, action: Callable[[], None]) -> None:
-        """Run something on another thread of this process, unless the process ends before. It must not change a
-        group."""
+        """Run `action` on a background thread, unless the process exits first. The action must not change a group."""
         life = self._life
 
         def fire() -> None:
@@ -216,10 +218,10 @@ class SimulatedNode:
         except StorageFailed as failure:
             self.kill(f"ends by itself: {failure}")
 
-    # --- life and death ---------------------------------------------------------------------------------------------
+    # --- startup ---
 
     def start(self) -> None:
-        """Start the process on what the disk holds. It may fail to, as a real one may; then it stays down."""
+        """Start the process from the contents of its disk. If startup fails, the process stays down."""
         if self._runtime is not None:
             return
         self._context.trace.add(self._name, f"starts life {self._life}")
@@ -304,8 +306,11 @@ class SimulatedNode:
         self.read_back += entries
 
     def _add_group(self, runtime: NodeRuntime, recovery: Recovery, spec: GroupSpec) -> None:
-        """Add the replica that was created here before this start. If there is none, add that of the bootstrap, unless
-        it was deleted or its disk was lost."""
+        """Add this node's replica of the group to the runtime.
+
+        A replica that was created at run time takes precedence. Otherwise the bootstrap replica is added, unless it was
+        deleted or the disk was wiped.
+        """
         context, found = self._context, recovery.groups.get(spec.group)
         made = found.create.replica if found is not None and found.create is not None else 0
         replica = made or spec.replica_on(self.node) or 0
@@ -329,12 +334,12 @@ class SimulatedNode:
         machine = self.machines[group] = WitnessedMachine(inner, self._context.witnesses[group], self.node)
         return machine, listener
 
-    # --- orders -----------------------------------------------------------------------------------------------------
+    # --- creating and deleting replicas ---
 
     def create_replica(
         self, group: GroupId, replica: ReplicaId, configuration: Configuration, done: Callable[[CreateOutcome], None]
     ) -> None:
-        """Called in an event of this process."""
+        """Create a replica on this node. Must be called from an event of this process."""
         runtime = self._runtime
         if runtime is None:
             return
@@ -362,7 +367,7 @@ class SimulatedNode:
         )
 
     def delete_replica(self, group: GroupId, replica: ReplicaId, done: Callable[[DeleteOutcome], None]) -> None:
-        """Called in an event of this process."""
+        """Delete a replica from this node. Must be called from an event of this process."""
         if self._runtime is None:
             return
 
@@ -375,7 +380,7 @@ class SimulatedNode:
             del self.handles[group]
         self._runtime.delete_replica(group, replica, deleted)
 
-    # --- life and death, continued ----------------------------------------------------------------------------------
+    # --- ticks, crashes and pauses ---
 
     def _stream(self, name: str) -> random.Random:
         return stream(self._context.seed, f"{name} {self.node}.{self._life}")
@@ -395,15 +400,17 @@ class SimulatedNode:
         self.later(self._context.runtime_options.tick_ms * MS, "", tick)
 
     def kill(self, reason: str) -> None:
-        """The process ends. Its peers may learn of it from their closed connections. What it wrote stays in the page
-        cache."""
+        """Kill the process. Its peers may see their connections close. Its unsynced writes survive in the page cache."""
         self.filesystem.kill()
         self._gone(reason, silent=False)
 
     def power_cut(self, reason: str) -> None:
-        """The machine ends, and what was not synced is lost. Under durability `replicated` that may include
-        acknowledged entries. Then a power cut may hit only a minority of a group until its replicas have recovered; if
-        it would hit more, only the process ends."""
+        """Cut the machine's power, which loses unsynced writes.
+
+        With durability `replicated`, those writes may include acknowledged entries. In that mode only a minority of
+        each group may lose power until its replicas have recovered. If this node would exceed the limit, only its
+        process is killed.
+        """
         if self._context.replicated:
             if not self._context.roster.may_damage(self.node):
                 self.kill(f"{reason} (its machine is spared)")
@@ -414,7 +421,7 @@ class SimulatedNode:
         self._gone(f"{reason} (power cut{', torn' if torn else ''})", silent=True)
 
     def wipe(self, reason: str) -> None:
-        """The machine ends and its disk is lost. It comes back as a new one."""
+        """Stop the machine and replace its disk with an empty disk."""
         self._context.roster.impair(self.node, reason)
         self.filesystem.kill()
         self._gone(reason, silent=True)
@@ -451,7 +458,7 @@ class SimulatedNode:
             self._paused = True
 
     def resume(self) -> None:
-        """Go on after a pause. Events that came meanwhile are handled now."""
+        """Resume after a pause, and handle the events that arrived meanwhile."""
         if self._paused:
             self._paused = False
             backlog, self._thread_backlog = self._thread_backlog, []
@@ -460,7 +467,7 @@ class SimulatedNode:
             self._go_on()
 
     def stall(self) -> None:
-        """The main thread hangs in something; the others go on."""
+        """Block the main thread while the other threads continue."""
         if self._runtime is not None:
             self._stalled = True
 
@@ -477,6 +484,6 @@ class SimulatedNode:
 
 
 def notices_damage(recovery: Recovery, group: GroupId) -> bool:
-    """Whether recovery found that the replica may have lost something."""
+    """Return whether recovery detected that the replica may have lost data."""
     found = recovery.groups.get(group)
     return bool(recovery.damage or (found is not None and (found.damage or found.forgetful or found.hard_state_lost)))

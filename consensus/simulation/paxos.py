@@ -15,7 +15,9 @@ from paramserver.consensus.simulation.schedule import stream
 
 
 def on_paxos(case: Case) -> Case:
-    """In two cases of three, acceptors support a proposer with an older log immediately."""
+    """Return the Paxos variant of a case. In two cases out of three, acceptors immediately support a proposer with an
+    older log.
+    """
     source, runtime = stream(case.seed, "paxos"), case.options.runtime
     raft = replace(runtime.raft, recover_after_ms=source.choice((0, 0, runtime.raft.recover_after_ms)))
     options = replace(case.options, runtime=replace(runtime, protocol=PAXOS, raft=raft))
@@ -24,7 +26,7 @@ def on_paxos(case: Case) -> Case:
 
 
 def _draw_star(source: random.Random, case: Case) -> list[Fault]:
-    """One node is isolated until it lags. Then it is the only node that reaches the others."""
+    """Return faults that isolate one node (the hub) until it lags, and then cut every link except the hub's."""
     hub = source.choice(case.node_ids)
     links = [(one, other) for one in case.node_ids for other in case.node_ids if one != other]
     at_ms, lag_ms = source.randrange(600, 1200), source.choice((30, 200, 600))

@@ -1,8 +1,7 @@
-"""Which faults come when: a plan drawn from a seed before the run begins.
+"""Generates the schedule of faults (the plan) before a run begins.
 
-Owns the drawing. Invariants: a plan is a value, decided by the source of randomness alone; each plan knows only some
-kinds of faults, often few (swarm testing: what hides a bug is often another fault that resets everything). Must not
-know: how faults are carried out.
+A plan depends only on the random source. Most plans enable only some kinds of faults (swarm testing), because one fault
+often hides a bug by resetting the state that another fault produced.
 """
 
 from __future__ import annotations
@@ -41,13 +40,16 @@ WEIGHTS = {
     FaultKind.MEMBERS: 6,
     FaultKind.WIPE: 2,
 }
-"""Kinds that a plan may hold, and how often each comes where all are on."""
+"""The kinds that a plan may contain, with their relative frequencies."""
 HOUR_MS = 3_600_000
 NEED_ADMINISTRATOR = frozenset({FaultKind.MEMBERS, FaultKind.WIPE})
 
 
 def draw_kinds(source: random.Random, *, administrator: bool = False) -> tuple[FaultKind, ...]:
-    """The kinds that are on: all, one alone, or any. `administrator`: the cluster has one."""
+    """Choose the enabled fault kinds: all kinds, a single kind or a random subset.
+
+    Kinds that need an administrator are included only if `administrator` is True.
+    """
     known = [kind for kind in WEIGHTS if administrator or kind not in NEED_ADMINISTRATOR]
     how = source.choice(("all", "alone", "some", "some", "some"))
     if how == "all":
@@ -67,7 +69,9 @@ def draw_faults(
     from_ms: int = 0,
     administrator: bool = False,
 ) -> tuple[Fault, ...]:
-    """Faults between `from_ms` and `duration_ms`, in order; they may overlap and may stop a majority, or all."""
+    """Return random faults between `from_ms` and `duration_ms`. They may overlap, and may stop a majority or all of the
+    nodes.
+    """
     kinds = draw_kinds(source, administrator=administrator)
     weights = [WEIGHTS[kind] for kind in kinds]
     gap_ms = source.choice((150, 500, 1500))
@@ -132,7 +136,7 @@ def _draw_amount(source: random.Random, kind: FaultKind) -> int:
 
 
 def draw_length(source: random.Random) -> int:
-    """Shorter than an election, about one, much longer."""
+    """Return a fault duration in ms that is shorter than, similar to, or much longer than an election."""
     shortest, below = source.choice(((1, 100), (1, 100), (100, 800), (100, 800), (800, 2500)))
     return source.randrange(shortest, below)
 
@@ -142,7 +146,7 @@ def _all_links(nodes: tuple[NodeId, ...]) -> list[tuple[NodeId, NodeId]]:
 
 
 def _draw_storm(source: random.Random, at_ms: int, nodes: tuple[NodeId, ...]) -> list[Fault]:
-    """Links clogged one by one, and released in another order (fault: clogged links)."""
+    """Return faults that slow down links one by one and release them in a different order (fault: clogged links)."""
     links = _all_links(nodes)
     source.shuffle(links)
     faults = []
@@ -154,7 +158,7 @@ def _draw_storm(source: random.Random, at_ms: int, nodes: tuple[NodeId, ...]) ->
 
 
 def _draw_transfers(source: random.Random, at_ms: int, groups: tuple[GroupId, ...]) -> list[Fault]:
-    """One hand-over after the other, faster than elections."""
+    """Return a series of leadership transfers that follow each other faster than elections can."""
     faults = []
     for _ in range(source.randrange(3, 12)):
         faults.append(
@@ -171,7 +175,7 @@ def _draw_transfers(source: random.Random, at_ms: int, groups: tuple[GroupId, ..
 
 
 def _draw_cut(source: random.Random, nodes: tuple[NodeId, ...]) -> Links:
-    """A partition in two, one node alone, one direction only, a bridge, a chain, or any links."""
+    """Return the links to cut for a random partition shape, such as two halves, an isolated node, a bridge or a chain."""
     links = _all_links(nodes)
     shape = source.choice(("halves", "halves", "alone", "one-way", "one-way halves", "bridge", "chain", "some"))
     if shape in ("halves", "one-way halves"):
@@ -185,7 +189,7 @@ def _draw_cut(source: random.Random, nodes: tuple[NodeId, ...]) -> Links:
         alone, outwards = source.choice(nodes), source.random() < 0.5
         return tuple((a, b) for a, b in links if (a if outwards else b) == alone)
     if shape == "bridge":
-        # Two halves that see each other through one node alone (fault: one-way and partial partitions).
+        # Only the bridge node can reach both halves (fault: one-way and partial partitions).
         bridge, *others = source.sample(nodes, len(nodes))
         side = set(others[: len(others) // 2])
         return tuple((a, b) for a, b in links if bridge not in (a, b) and (a in side) != (b in side))

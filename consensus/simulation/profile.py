@@ -1,7 +1,6 @@
-"""The conditions of a run: speeds of network, disk and threads, and chances of loss.
+"""Defines `Profile`, the latencies and loss rates of a run's network, disks and threads.
 
-Owns `Profile` and the drawing of one from a seed. Invariant: a profile is a value; healing swaps it for a calm one.
-Must not know: who uses it.
+A profile is immutable. When the faults end, the network replaces its profile with `Profile.calm()`.
 """
 
 from __future__ import annotations
@@ -15,12 +14,16 @@ from paramserver.consensus.simulation.schedule import MS
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
-    """Pairs are (least, most), both possible, in microseconds; permille are chances of 0..1000."""
+    """The conditions of a run. Each pair is an inclusive (minimum, maximum) in microseconds. Each `_permille` field is
+    a probability out of 1000.
+    """
 
     ordered: bool = True
-    """Like streams: per channel in order, lost only with the connection. Otherwise each message for itself."""
+    """If True, each channel delivers in order and loses messages only when its connection breaks. If False, each
+    message is delivered independently.
+    """
     delay_us: tuple[int, int] = (100, 1000)
-    """From one node to another."""
+    """The one-way delay between two nodes."""
     late_permille: int = 0
     late_us: tuple[int, int] = (20 * MS, 200 * MS)
     """Extra delay of a late message."""
@@ -29,22 +32,22 @@ class Profile:
     duplicate_permille: int = 0
     """Not used when `ordered`."""
     client_loss_permille: int = 0
-    """Of requests and answers between clients and nodes."""
+    """The loss rate of requests and responses between clients and nodes."""
     write_us: tuple[int, int] = (20, 200)
     sync_us: tuple[int, int] = (100, 2000)
     slow_sync_permille: int = 0
     slow_sync_us: tuple[int, int] = (50 * MS, 500 * MS)
     work_us: tuple[int, int] = (10, 300)
-    """A piece of work on a worker thread."""
+    """The duration of one task on a worker thread."""
     post_us: tuple[int, int] = (1, 50)
-    """From a thread back to the host's."""
+    """The delay until a worker thread's result reaches the main thread."""
     drift_ppm_max: int = 0
     """Clocks run up to this much too fast or too slow."""
     codec: bool = False
     """Every message is encoded and parsed again."""
 
     def calm(self) -> Profile:
-        """The same cluster after healing: nothing is lost, late or slow any more."""
+        """Return this profile without loss, duplication, late messages or slow syncs."""
         return replace(
             self,
             delay_us=(min(self.delay_us[0], 500), min(self.delay_us[1], 2 * MS)),

@@ -1,7 +1,6 @@
-"""Whether replicas are a quorum of a configuration.
+"""Decides whether a set of replicas is a quorum of a configuration.
 
-Invariant: this follows the definition, and does not use the core's arithmetic, which it is to check. Must not know:
-logs, replicas.
+The simulator uses these functions to check the consensus core, so they deliberately share no code with it.
 """
 
 from __future__ import annotations
@@ -12,11 +11,13 @@ from paramserver.consensus.core.interface import Configuration, ReplicaId
 
 
 def is_quorum(configuration: Configuration, holders: Collection[ReplicaId]) -> bool:
-    """Whether `holders` include a majority of the voters, and in a joint configuration also one of the outgoing."""
+    """Return whether `holders` include a majority of the voters. A joint configuration also needs a majority of the
+    outgoing voters.
+    """
     halves = (configuration.voters, configuration.outgoing) if configuration.outgoing else (configuration.voters,)
     return all(sum(voter in holders for voter in half) > len(half) // 2 for half in halves)
 
 
 def minority_at_most(configuration: Configuration, hit: Iterable[ReplicaId]) -> bool:
-    """Whether the voters that are not hit are still a quorum."""
+    """Return whether the voters outside `hit` still form a quorum."""
     return is_quorum(configuration, {*configuration.voters, *configuration.outgoing}.difference(hit))

@@ -1,7 +1,4 @@
-"""What a simulated run came to.
-
-Owns `Report`. Must not know: how the run went about it.
-"""
+"""Defines `Report`, the result of a simulated run."""
 
 from __future__ import annotations
 
@@ -13,7 +10,9 @@ from paramserver.consensus.simulation.errors import Violated
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """`failure` is empty for a good run. The same seed and options give the same report, on every machine."""
+    """The result of a run. `failure` is empty on success. The same seed and options give the same report on every
+    machine.
+    """
 
     seed: int
     failure: str
@@ -25,24 +24,24 @@ class Report:
     events: int
     simulated_ms: int
     healed_ms: int
-    """How long it took after healing until all was done and equal."""
+    """The time from the end of the fault phase until all work had finished and all replicas were equal."""
     terms: int
-    """Terms that had a leader, over all groups."""
+    """The number of terms that had a leader, summed over all groups."""
     acknowledged: int
-    """Commands that clients saw confirmed."""
+    """The number of commands that were acknowledged to clients."""
     operations_checked: int = 0
-    """Answers to clients that were held against what is promised."""
+    """The number of client responses that were checked."""
     faults: dict[str, int] = field(default_factory=dict)
-    """How many faults of each kind came."""
+    """The number of injected faults of each kind."""
     counts: dict[str, int] = field(default_factory=dict)
-    """How often what happened."""
+    """Event counters, by name."""
 
     @property
     def ok(self) -> bool:
         return not self.failure
 
     def text(self) -> str:
-        """Everything needed to understand a failure, and the seed that brings it back."""
+        """Return the trace, the fault plan, the counters, and the seed that reproduces the run."""
         head = f"seed {self.seed}: {self.failure or 'fine'}"
         figures = (
             f"{self.events} events, {self.simulated_ms} ms simulated, {self.terms} terms with a leader, "

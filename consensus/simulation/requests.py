@@ -1,8 +1,7 @@
-"""Every request gets exactly one outcome (bug: reads_dropped_in_silence): proposals, reads, transfers, changes of
-membership.
+"""Checks that every proposal, read, transfer and membership change gets exactly one outcome (bug:
+reads_dropped_in_silence).
 
-Owns the requests under way, by the life of the process they were made of. Invariants: a second outcome raises
-`Violated` when it comes; a process that ended owes nothing any more. Must not know: what requests ask for.
+A second outcome raises `Violated` immediately. When a process exits, its open requests no longer need an outcome.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ class Requests:
         self.answered: Counter[str] = Counter()
 
     def begin(self, node: NodeId, what: str, done: Callable[[T], None]) -> Callable[[T], None]:
-        """`done`, to be called once."""
+        """Register a request, and return a wrapper around `done` that must be called exactly once."""
         self._next += 1
         number = self._next
         self._open[number] = (node, what)

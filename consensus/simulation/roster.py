@@ -1,8 +1,8 @@
-"""All replicas of a simulation: their nodes, the configurations of their groups, and which replicas are damaged.
+"""Tracks the location, membership and health of all replicas in a simulation.
 
-Owns this knowledge from outside, which no single node has: the nodes of all replicas that were ever created, the
-configurations that may still be in force somewhere, and the replicas that may have lost entries they acknowledged.
-Invariant: a replica never changes its node. Must not know: how replicas work, faults.
+No single node has this global view. The roster knows the node of every replica ever created, the configurations that
+may still be active on some replica, and the replicas that may have lost acknowledged entries. A replica never moves to
+another node.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Placed:
-    """A configuration and its entry; term 0 where that is not known."""
+    """A configuration with the index and term of its log entry. The term is 0 if it is unknown."""
 
     index: int
     term: int
@@ -34,7 +34,8 @@ class Roster:
         self._hosted: dict[tuple[NodeId, GroupId], ReplicaId] = {}
         self._known = {spec.group: [_Placed(0, 0, spec.configuration)] for spec in specs}
         self.impaired: dict[tuple[GroupId, ReplicaId], str] = {}
-        """Replicas that may have lost what they acknowledged, and how; until they are whole again, or for ever."""
+        """The replicas that may have lost acknowledged entries, with the cause. A replica stays here until it recovers.
+        """
         for spec in specs:
             for replica, node in spec.nodes.items():
                 self.placed(spec.group, replica, node)
@@ -54,27 +55,29 @@ class Roster:
             del self._hosted[node, group]
 
     def node_of(self, group: GroupId, replica: ReplicaId) -> NodeId:
-        """0 for a replica that was never made."""
+        """Return the replica's node, or 0 if the replica was never created."""
         return self._homes.get((group, replica), 0)
 
     def hosted(self, node: NodeId, group: GroupId) -> ReplicaId:
-        """The replica whose data that node's disk holds, or should hold; 0 for none."""
+        """Return the group's replica that the node stores or should store, or 0 if there is none."""
         return self._hosted.get((node, group), 0)
 
     def nodes_of(self, group: GroupId) -> list[NodeId]:
-        """Where its members live."""
+        """Return the nodes of the group's members."""
         return sorted({self.node_of(group, member) for member in members_of(self.latest(group))} - {0})
 
     # --- configurations ---------------------------------------------------------------------------------------------
 
     def configured(self, group: GroupId, index: int, term: int, configuration: Configuration, committed: int) -> None:
-        """It is in force somewhere, by the entry at `index`. `committed`: what is known committed in the group."""
+        """Record that some replica now uses the configuration in the entry at `index`. `committed` is the group's
+        commit index.
+        """
         known = [*self._known[group], _Placed(index, term, configuration)]
         settled = max((one.index for one in known if one.index <= committed), default=0)
         self._known[group] = [one for one in known if one.index >= settled]
 
     def overruled(self, group: GroupId, is_overruled: Callable[[int, int], bool]) -> None:
-        """More was committed. `is_overruled(index, term)`: that entry never will be."""
+        """Drop the configurations that can no longer commit. `is_overruled(index, term)` identifies their entries."""
         known = self._known[group]
         if len(known) > 1:
             self._known[group] = [one for one in known if not one.term or not is_overruled(one.index, one.term)]
@@ -83,14 +86,17 @@ class Roster:
         return max(self._known[group], key=lambda one: one.index).configuration
 
     def relevant(self, group: GroupId) -> list[Configuration]:
-        """Those that may still decide something: the last one committed, and all later ones."""
+        """Return the configurations that may still form quorums: the last committed configuration and all later ones."""
         return [one.configuration for one in self._known[group]]
 
     # --- damage -----------------------------------------------------------------------------------------------------
 
     def impair(self, node: NodeId, what: str) -> None:
-        """Something durable of its disk was lost: any of its replicas may be hit, also one that was deleted, which is
-        found again, and does not run, when its tombstone was lost."""
+        """Record that the node's disk lost durable data, which may affect any of its replicas.
+
+        Deleted replicas are included. If a tombstone is lost, recovery finds the deleted replica again, but cannot run
+        it.
+        """
         for (group, replica), home in self._homes.items():
             if home == node:
                 self.impaired[group, replica] = what
@@ -99,7 +105,7 @@ class Roster:
         return any(self.node_of(group, replica) == node for group, replica in self.impaired)
 
     def may_damage(self, node: NodeId) -> bool:
-        """Whether a minority at most of every group would be damaged, if this node's disk were, too."""
+        """Return whether every group would keep a quorum of intact replicas if this node's disk were corrupted too."""
         return all(
             minority_at_most(configuration, self._gone(group, configuration, {node}))
             for group in self.groups
@@ -108,7 +114,7 @@ class Roster:
         )
 
     def can_decide(self, nodes: Collection[NodeId]) -> bool:
-        """Whether whole replicas on these nodes are a quorum of every group."""
+        """Return whether the intact replicas on these nodes form a quorum of every group."""
         away = set(self._homes.values()) - set(nodes)
         return all(
             minority_at_most(configuration, self._gone(group, configuration, away))

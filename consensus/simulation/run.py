@@ -1,7 +1,4 @@
-"""One seed, one run: the door to the simulator.
-
-Owns nothing but the way from a case to its report. Must not know: how any of it is carried out.
-"""
+"""The simulator's entry points, which run a seed or a case and return its report."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ from paramserver.consensus.simulation.wire import through_codec
 
 
 def run_case(case: Case) -> Report:
-    """Clients of ledgers on a cluster with faults. The same case gives the same report, trace hash included."""
+    """Run the ledger workload under the case's faults. The same case always gives the same report and trace hash."""
     cluster = Cluster(
         seed=case.seed,
         nodes=case.node_ids,
@@ -42,9 +39,11 @@ def run_seed(
     plan: Sequence[Fault] | None = None,
     size: tuple[int, int, int] | None = None,
 ) -> Report:
-    """The case of a seed, some of it replaced. `size`: (nodes, groups, replicas a group); with another number of nodes
-    the faults are those that a seed draws for that number. With a plan of its own, durability is `fsync` unless the
-    options say otherwise."""
+    """Run the seed's case, with any given arguments overriding its settings.
+
+    `size` is (nodes, groups, replicas per group), and the faults are generated for that number of nodes. If `plan` is
+    given, durability is `fsync` unless `options` sets another mode.
+    """
     case = draw_case(seed, nodes=size[0] if size else None)
     if plan is not None:
         case = replace(case, options=replace(case.options, replicated=False))

@@ -1,19 +1,19 @@
-"""The safety properties of all groups, after every event, and what disks really hold.
+"""Checks the safety properties of every group after each event.
 
-Owns two watchers: `DurableLog`, what a replica's log holds by the writes that were synced, not by anybody's word; and
-`SafetyMonitor`, which looks at the replicas that an event touched:
+`DurableLog` tracks each replica's log from the writes that were actually synced, independently of what the replica
+reports. `SafetyMonitor` checks these properties on the replicas that an event touched:
 
-* the safety properties of Raft (`paramserver.consensus.core.invariants`);
-* bookkeeping is true: what is called flushed is durable, what a leader counts as matched is durable at the peer and the
-  same there (bugs: ack_before_flush, late_acknowledgement);
-* what is committed is durable on a quorum of the leader's configuration when it is first seen committed;
-* quorums of a configuration and of the one before it in the log always meet (bugs: change_before_own_term,
-  configuration_effective_at_apply);
-* the configuration in force is the last one in the log, committed or not (bug: configuration_effective_at_apply), and a
-  leader appends none before an entry of its own term is committed (bug: change_before_own_term).
+* Raft's safety properties hold (`paramserver.consensus.core.invariants`).
+* An entry reported as flushed is durable. An entry that a leader counts as matched is durable and identical on the
+  follower (bugs: ack_before_flush, late_acknowledgement).
+* When an entry first appears as committed, it is durable on a quorum of the leader's configuration.
+* The quorums of consecutive configurations in a log always intersect (bugs: change_before_own_term,
+  configuration_effective_at_apply).
+* The active configuration is the last one in the log, even if it is uncommitted (bug:
+  configuration_effective_at_apply).
+* A leader appends no configuration until an entry of its own term is committed (bug: change_before_own_term).
 
-Invariants: a broken promise raises `Violated` at the event that broke it; checking a replica that did not change costs
-one tuple. Must not know: how faults are made.
+A violation raises `Violated` at the event that caused it. Checking an unchanged replica costs one tuple comparison.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from paramserver.consensus.simulation.trace import Trace
 from paramserver.consensus.storage.interface import GroupAppend, RecoveredGroup
 
 SHOWN = 7
-"""A change of the first so many fields of a core's `change_key` is written to the trace."""
+"""The number of leading fields of a core's `change_key` whose changes are written to the trace."""
 
 
 class Replica(Protocol):
-    """What is looked at: a core, by shape."""
+    """The part of a consensus core's interface that the monitor uses."""
 
     @property
     def replica(self) -> ReplicaId: ...
@@ -47,7 +47,7 @@ class Replica(Protocol):
 
 
 class DurableLog:
-    """What the log of one replica holds durably, by the writes that were synced; not by anybody's word."""
+    """The durable contents of one replica's log, reconstructed from its synced writes."""
 
     def __init__(self, found: RecoveredGroup | None) -> None:
         self._terms = {entry.index: entry.term for entry in found.entries} if found else {}
@@ -60,7 +60,7 @@ class DurableLog:
             self._terms.clear()
             self._snapshot = 0
         if meta is not None:
-            # The boundary of the snapshot before counts as held: one of the same index may be written again.
+            # The same snapshot may be written twice. Its last entry then counts as present, so the log is kept.
             again = (self._snapshot, self._snapshot_term) == (meta.index, meta.term)
             if not again and self._terms.get(meta.index) != meta.term:
                 self._terms.clear()
@@ -87,10 +87,16 @@ class SafetyMonitor:
         configured: Callable[[GroupId, int, int, Configuration, int], None],
         overruled: Callable[[GroupId, Callable[[int, int], bool]], None],
     ) -> None:
-        """`peer`: the core of a replica that runs. `durable`: what the disk of a replica holds, also of one that is
-        down; None for one that counts for nothing now (forgetful, damaged). `configured`: some replica has a
-        configuration in force that none had before: index and term of its entry, it, and what is known committed.
-        `overruled`: more was committed, and a function that says of an entry whether it never will be."""
+        """Create a monitor that uses these callbacks.
+
+        Args:
+            peer: Returns the core of a running replica.
+            durable: Returns a replica's durable log, even if it is down, or None if it may have lost entries.
+            configured: Called when a configuration first becomes active on any replica. It receives the group, the
+                entry's index and term, the configuration, and the commit index.
+            overruled: Called when the commit index advances. It receives the group and a predicate on (index, term)
+                that is true for entries that can never commit.
+        """
         self._trace = trace
         self._elected = elected
         self._peer = peer
@@ -98,15 +104,15 @@ class SafetyMonitor:
         self._configured = configured
         self._overruled = overruled
         self._matched: dict[tuple[GroupId, ReplicaId, ReplicaId], tuple[int, int]] = {}
-        """(group, leader, peer) -> (term, match index) that was looked at last."""
+        """Maps (group, leader, peer) to the (term, match index) that was last checked."""
         self._scanned: dict[tuple[GroupId, ReplicaId], tuple[Replica, int]] = {}
-        """Up to which index a log was searched for configurations."""
+        """The index up to which each log has been searched for configurations."""
         self._checkers: dict[GroupId, SafetyChecker] = {}
         self._shown: dict[tuple[GroupId, ReplicaId], tuple[Replica, tuple[object, ...]]] = {}
         self._committed: dict[GroupId, int] = {}
-        """The highest index that was seen committed."""
+        """The highest commit index seen in each group."""
         self._configurations: dict[GroupId, dict[tuple[int, int], Configuration]] = {}
-        """(index, term) of its entry -> configuration, of every one ever in force."""
+        """Every configuration that was ever active, keyed by the (index, term) of its entry."""
         self.leaders: dict[GroupId, set[int]] = {}
         """Terms that had a leader."""
         self.commits_checked = 0
@@ -115,7 +121,7 @@ class SafetyMonitor:
         return self._committed.get(group, 0)
 
     def check(self, group: GroupId, replica: Replica) -> None:
-        """Raises `Violated`. Costs next to nothing while the replica has not changed."""
+        """Check one replica, and raise `Violated` on a failure. Return immediately if the replica is unchanged."""
         change_key = replica.change_key()
         key = (group, replica.replica)
         before = self._shown.get(key)
@@ -171,8 +177,9 @@ class SafetyMonitor:
                 )
 
     def _check_committed(self, group: GroupId, replica: Replica, status: Status) -> None:
-        """The leader is the first replica that knows of a commit. Then a quorum of its configuration must hold the
-        entry durably."""
+        """Check that a newly committed entry is durable on a quorum. The leader is always the first replica to see a
+        commit.
+        """
         index = self._committed[group] = status.commit_index
         self._overruled(group, lambda at, term: self._checkers[group].overruled(at, term, index))
         entry, configuration = replica.entry(index), status.configuration
@@ -193,12 +200,12 @@ class SafetyMonitor:
     def _holds(self, group: GroupId, voter: ReplicaId, entry: Entry, status: Status) -> bool:
         durable = self._durable(group, voter)
         if durable is None:
-            # It was damaged since it told the leader, and has no vote until it holds the entry again.
+            # The voter was corrupted after it acknowledged the entry. It cannot vote until it has the entry again.
             return status.match.get(voter, 0) >= entry.index
         return durable.holds(entry.index, entry.term)
 
     def _check_in_force(self, group: GroupId, replica: Replica, status: Status) -> None:
-        """On append, and until it is truncated."""
+        """Check that a configuration is active from the moment it is appended, and is dropped if it is truncated."""
         key, index = (group, replica.replica), status.configuration_index
         before, below = self._scanned.get(key, (None, 0))
         self._scanned[key] = (replica, status.last_index)
@@ -218,7 +225,10 @@ class SafetyMonitor:
                 )
 
     def _check_own_term(self, group: GroupId, leader: Replica, status: Status, entry: Entry) -> None:
-        """Called when a leader's configuration is first seen. In a group of one voter it may be committed already."""
+        """Check that the leader committed an entry of its own term before it appended this configuration.
+
+        This runs when the configuration is first seen. With a single voter, the configuration may already be committed.
+        """
         committed = leader.entry(status.commit_index)
         if committed is not None and committed.term < status.term == entry.term:
             raise Violated(
@@ -251,7 +261,7 @@ class SafetyMonitor:
     def _configuration_before(
         self, group: GroupId, replica: Replica, status: Status, index: int
     ) -> Configuration | None:
-        """What was in force below `index` in this replica's log; None where that is compacted away."""
+        """Return the configuration that precedes `index` in this replica's log, or None if it was compacted."""
         known = self._configurations[group]
         for below in range(index - 1, status.first_index - 1, -1):
             entry = replica.entry(below)

@@ -1,7 +1,7 @@
-"""Virtual time: events in order, and clocks that read it.
+"""Provides virtual time: the simulation's single event queue, and the clocks that read it.
 
-Owns the only queue of the simulation. Invariants: time never goes back; events of one moment run in the order in which
-they were scheduled; nothing here reads a real clock. Must not know: what events do.
+Time never goes backwards. Events with the same timestamp run in the order in which they were scheduled. Nothing here
+reads a real clock.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ MS = 1000
 
 
 def stream(seed: int, name: str) -> random.Random:
-    """A source of randomness of its own for each use: a draw more in one place changes nothing elsewhere. The same on
-    every machine and under every hash seed."""
+    """Return an independent random generator for one named purpose.
+
+    An extra draw from one stream does not affect the others. The values do not depend on the machine or on
+    PYTHONHASHSEED.
+    """
     return random.Random(f"{seed}/{name}")
 
 
@@ -40,7 +43,7 @@ class Scheduler:
         self.after(max(0, time_us - self.now_us), action)
 
     def step(self, until_us: int) -> bool:
-        """Run the next event, if it is due by then; otherwise let time pass until then. False: nothing was due."""
+        """Run the next event if it is due by `until_us`. Otherwise advance the time to `until_us` and return False."""
         if not self._queue or self._queue[0][0] > until_us:
             self.now_us = max(self.now_us, until_us)
             return False
@@ -51,7 +54,7 @@ class Scheduler:
 
 
 class DriftingClock:
-    """`paramserver.consensus.runtime.interface.Clock` of one node: monotonic, with an origin and a speed of its own."""
+    """One node's monotonic `paramserver.consensus.runtime.interface.Clock`, with its own origin and rate."""
 
     def __init__(self, scheduler: Scheduler, *, origin_ms: int = 0, drift_ppm: int = 0) -> None:
         self._scheduler = scheduler
@@ -60,13 +63,13 @@ class DriftingClock:
         self._ppm = self._own_ppm = drift_ppm
 
     def drift(self, more_ppm: int = 0) -> None:
-        """From now on run so much faster than by its own speed."""
+        """Run `more_ppm` faster than the clock's base rate from now on."""
         self._local_us = self._now_us()
         self._since_us = self._scheduler.now_us
         self._ppm = self._own_ppm + more_ppm
 
     def jump(self, ms: int) -> None:
-        """Be so much later from now on."""
+        """Move the clock forward by `ms`."""
         if ms < 0:
             raise Misused(f"a monotonic clock can't go back by {-ms} ms")
         self._local_us += ms * MS

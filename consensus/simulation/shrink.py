@@ -1,8 +1,8 @@
-"""From a failing case to a smaller one that fails alike.
+"""Reduces a failing case to a smaller case that fails in the same way.
 
-Owns the search: fewer faults (delta debugging), fewer groups, nodes and clients, a shorter load, calmer surroundings,
-and again. Invariants: what it returns was run, and failed in the same words (numbers aside) as the case it began with;
-bounded by a number of runs. Must not know: how a case is run.
+The search repeatedly tries fewer faults (delta debugging), fewer groups, nodes and clients, a shorter load, and a more
+reliable network. The returned case has been run, and failed with the original message apart from numbers. The number of
+runs is limited.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from paramserver.consensus.simulation.report import Report
 RUNS_MAX = 250
 LOAD_MS_MIN = 200
 MARGIN_MS = 300
-"""Load goes on so long after the last fault of a shortened case."""
+"""How long the load continues after the last fault of a shortened case."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class Shrunk:
 
 
 def likeness(failure: str) -> str:
-    """What two failures must share to count as one: the words, without numbers, of the first line."""
+    """Return the key by which failures are compared: the start of the message's first line, without numbers."""
     return re.sub(r"[^a-z ]+", "#", failure.partition("\n")[0].lower())[:80]
 
 
@@ -48,7 +48,7 @@ class _Search:
         return self.runs >= self._runs_max
 
     def take(self, candidate: Case) -> bool:
-        """Whether it fails alike; then it is the case from now on."""
+        """Run the candidate. If it fails in the same way, make it the current case and return True."""
         if self.exhausted or candidate == self.case:
             return False
         self.runs += 1
@@ -59,7 +59,7 @@ class _Search:
         return True
 
     def round(self) -> bool:
-        """Try everything once; whether anything helped."""
+        """Try every reduction once, and return whether the case became smaller."""
         before = self.case
         self._fewer_faults()
         for make in (self._groups, self._nodes, self._clients, self._load, self._calm):
@@ -115,7 +115,7 @@ class _Search:
 
 
 def shrink(case: Case, report: Report, run: Callable[[Case], Report], *, runs_max: int | None = None) -> Shrunk:
-    """`report` is that of `case`, and a failure."""
+    """Return the smallest equivalent failure found. `report` must be the failing report of `case`."""
     search = _Search(case, report, run, RUNS_MAX if runs_max is None else runs_max)
     while not search.exhausted and search.round():
         pass

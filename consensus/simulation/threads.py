@@ -1,8 +1,7 @@
-"""The threads of a server as events on virtual time: worker threads, and the one that writes the log.
+"""Simulates a server's worker threads and its log writer thread as events on virtual time.
 
-Owns work that is queued or running. Invariants: a worker thread does one thing at a time, in order; the outcome reaches
-the host's thread after the work was done, never within `run` or `submit`; other events come between. Must not know:
-what the work is.
+Each worker thread runs one task at a time, in order. A result reaches the main thread in a later event, never inside
+`run` or `submit`, so other events can happen in between.
 """
 
 from __future__ import annotations
@@ -22,25 +21,25 @@ from paramserver.consensus.storage.interface import GroupAppend, LogStore
 T = TypeVar("T")
 
 IDLE_US = 100 * MS
-"""After so long without an append the log is told."""
+"""The time without appends after which the writer calls the log's `idle`."""
 FULL_RETRY_US = 250 * MS
-"""On a full disk the log is tried again after so long."""
+"""The interval between retries while the disk is full."""
 FLUSH_BYTES_MAX = 8 << 20
-"""The writer takes at most this much at once, or one append that is larger."""
+"""The maximum size of one flush, unless a single append is larger."""
 
 
 class Process(Protocol):
-    """The process the threads belong to: its events die with it, and wait while it is paused."""
+    """The process that owns the threads. Its events wait while it is paused, and are dropped when it exits."""
 
     def later(self, delay_us: int, what: str, action: Callable[[], None]) -> None:
-        """On the host's thread."""
+        """Run `action` on the main thread."""
 
     def on_thread(self, delay_us: int, action: Callable[[], None]) -> None:
-        """On a thread of its own: goes on while the host's hangs."""
+        """Run `action` on a background thread, which continues while the main thread is stalled."""
 
 
 class SimulatedThreads:
-    """`paramserver.consensus.runtime.interface.WorkerThreads` of one life of a process."""
+    """A `paramserver.consensus.runtime.interface.WorkerThreads` that lasts until its process exits."""
 
     def __init__(self, scheduler: Scheduler, source: random.Random, profile: Callable[[], Profile], process: Process):
         self._scheduler = scheduler
@@ -66,7 +65,7 @@ class SimulatedThreads:
 
 
 class SimulatedLogWriter:
-    """`paramserver.consensus.runtime.interface.LogWriter` of one life of a process, over a real `Wal`."""
+    """A `paramserver.consensus.runtime.interface.LogWriter` over a real `Wal`. It lasts until its process exits."""
 
     def __init__(
         self,
@@ -80,8 +79,9 @@ class SimulatedLogWriter:
         read_back: Callable[[int], None],
         deferred_sync: DeferredSync | None = None,
     ) -> None:
-        """`synced`: told of each append that is durable, or, where the sync may follow behind, written. `read_back`:
-        told how many entries were."""
+        """`synced` is called for each append once it is durable, or once it is written if its sync is deferred.
+        `read_back` is called with the number of entries read from disk.
+        """
         self._log = log
         self._deferred_sync = deferred_sync
         self._sync_planned = False
@@ -94,15 +94,15 @@ class SimulatedLogWriter:
         self._read_back = read_back
         self._queue = FlushQueue(FLUSH_BYTES_MAX)
         self._turned_away = False
-        """The disk was full for something that waits in the queue."""
+        """Whether a queued append was rejected because the disk was full."""
         self._arrived = False
-        """Something was submitted since the queue was last looked at."""
+        """Whether an append was submitted since the writer last checked the queue."""
         self._looking = False
         self._releases: list[tuple[GroupId, int]] = []
         self._busy = False
         self._last_work = 0
         self.together: Callable[[], AbstractContextManager[Any]] = nullcontext
-        """Wherein all that one flush made durable is told, as `paramserver.consensus.runtime.mailbox` does."""
+        """The context in which all callbacks of one flush run, as in `paramserver.consensus.runtime.mailbox`."""
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
         self._queue.put(append, done)
@@ -114,7 +114,7 @@ class SimulatedLogWriter:
         self._wake()
 
     def load(self, group: GroupId, entries: Sequence[Entry]) -> tuple[Entry, ...] | None:
-        """Runs on the thread that calls it, and takes that thread's time."""
+        """Read entries from disk, synchronously on the calling thread."""
         loaded = self._log.load(group, entries)
         self._read_back(sum(entry.stored_bytes > 0 for entry in entries) if loaded is not None else 0)
         return loaded
@@ -132,7 +132,7 @@ class SimulatedLogWriter:
             self._process.on_thread(between(self._random, self._profile().post_us), self._write)
 
     def _fill(self) -> list[Waiting]:
-        """Write the next flush; on a full disk as much of it as the reserve may hold."""
+        """Write the next batch. If the disk is full, write only the appends that may use the reserved space."""
         for batch in (self._queue.take, self._queue.take_for_reserve):
             taken = batch()
             try:
@@ -165,7 +165,7 @@ class SimulatedLogWriter:
         return delay
 
     def _written(self, batch: list[Waiting], releases: list[tuple[GroupId, int]]) -> None:
-        """Reported now, synced within the bound."""
+        """Report the batch as written now, and schedule its sync within the deferred-sync time limit."""
         self._report(batch)
         if self._deferred_sync is not None and not self._sync_planned:
             self._sync_planned = True

@@ -1,7 +1,6 @@
-"""What happened, as lines for people and as one hash for comparing runs.
+"""Records a run's events as readable lines, and as one hash for comparing runs.
 
-Owns the lines. Invariants: every line goes into the hash, also those no longer kept; the text of a line depends on the
-seed alone. Must not know: what lines mean.
+The hash covers every line, including lines that were discarded. The text of a line must depend only on the seed.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import xxhash
 from paramserver.consensus.simulation.schedule import MS, Scheduler
 
 LINES_MAX = 3000
-"""Lines kept; older ones are forgotten, and counted."""
+"""The number of recent lines to keep. Older lines are only counted."""
 
 
 class Trace:
@@ -24,18 +23,18 @@ class Trace:
         self._count = 0
 
     def add(self, who: str, what: str) -> None:
-        """`who`: the node, client or part of the network that it happened to."""
+        """Add a line. `who` names the node, client or component where the event happened."""
         now_us = self._scheduler.now_us
         self._hash.update(f"{now_us} {who} {what}\n".encode())
         self._lines.append((now_us, who, what))
         self._count += 1
 
     def hash(self) -> str:
-        """Equal for two runs exactly when they did the same."""
+        """Return a hash that is equal for two runs exactly when their traces are equal."""
         return str(self._hash.hexdigest())
 
     def text(self, lines: int = LINES_MAX) -> str:
-        """The last lines, oldest first; times in milliseconds."""
+        """Return the last lines, oldest first, with times in milliseconds."""
         shown = list(self._lines)[-lines:]
         missing = self._count - len(shown)
         head = [f"... {missing} earlier lines"] if missing else []

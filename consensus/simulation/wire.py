@@ -1,7 +1,6 @@
-"""Envelopes through the real encoding and back, as they would travel.
+"""Passes simulated messages through the real wire encoder and decoder.
 
-Owns nothing but the detour. Invariant: what comes out equals what went in, payloads included, or the run fails. Must
-not know: links.
+The run fails unless the decoded messages, including their payloads, equal the originals.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from paramserver.consensus.transport.sockets import wire
 
 
 def through_codec(source: NodeId, envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
-    """As one frame of a connection. Raises `Violated` when parsing gives anything else than what was encoded."""
+    """Encode the envelopes as one frame and decode them. Raises `Violated` if the result differs."""
     data = b"".join(wire.frame_parts(*encode(envelopes)))
     prefix = wire.decode_prefix(data[: wire.PREFIX_BYTES], bytes_max=len(data))
     body = memoryview(data)[wire.PREFIX_BYTES :]
@@ -34,7 +33,7 @@ def through_codec(source: NodeId, envelopes: Sequence[Envelope]) -> Sequence[Env
 
 
 def _written_out(envelope: Envelope) -> Envelope:
-    """A configuration says on the wire what it left to be understood: the next replica id."""
+    """Return the envelope as it should decode. The encoder makes a configuration's implicit next replica id explicit."""
     message = envelope.message
     if not isinstance(message, SnapshotChunk):
         return envelope

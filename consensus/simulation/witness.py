@@ -1,8 +1,8 @@
-"""Checks that all replicas of a group apply the same entries in the same order, without a gap.
+"""Checks that all replicas of a group apply the same entries in the same order, without gaps.
 
-Owns the chain of applied entries (state-machine safety), and a wrapper around every state machine that reports to it.
-Invariants: a violation raises `Violated` at the event that caused it; between two starts of a replica its state never
-goes back. Must not know: what entries mean.
+This is Raft's state machine safety property. A wrapper around every state machine reports each applied entry to the
+group's `Witness`. The wrapper also checks that a replica's state never moves backwards, except at a restart. A
+violation raises `Violated` at the event that caused it.
 """
 
 from __future__ import annotations
@@ -17,17 +17,19 @@ from paramserver.consensus.simulation.errors import Violated
 
 
 class Witness:
-    """One for a group: the chain of NORMAL entries that its replicas apply."""
+    """The sequence of NORMAL entries that one group's replicas have applied."""
 
     def __init__(self, group: int) -> None:
         self.group = group
         self._applied: dict[int, tuple[int, int]] = {}
-        """index -> (term, CRC)."""
+        """Maps each index to its entry's (term, CRC)."""
         self._next: dict[int, int] = {}
-        """index -> the next applied index; 0 stands before the first."""
+        """Maps each applied index to the next applied index. Key 0 maps to the first."""
 
     def applied(self, node: NodeId, previous: int, entry: Entry) -> None:
-        """`previous`: the NORMAL entry that this replica applied, or its snapshot held, before."""
+        """Check an applied entry. `previous` is the index of the last NORMAL entry that the replica applied or
+        restored.
+        """
         if entry.index <= previous:
             raise Violated(f"group {self.group}, node {node}: applies entry {entry.index} after entry {previous}")
         known = self._applied.setdefault(entry.index, (entry.term, entry.crc))
@@ -45,7 +47,9 @@ class Witness:
 
 
 class WitnessedMachine:
-    """A state machine whose witness sees all it applies. Its snapshots begin with the index of the last entry."""
+    """A state machine wrapper that reports every applied entry to a `Witness`. Its snapshots start with the last
+    applied index.
+    """
 
     _INDEX_BYTES = 8
 
