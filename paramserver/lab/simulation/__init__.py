@@ -1,6 +1,13 @@
-"""Training on a simulated cluster: real servers, and real clients that crash and restart, all from one seed.
+"""Simulates training deterministically, with real server and client code that crashes and restarts.
 
-`run_seed(seed)` gives a `Report`; `report.raise_if_failed()` prints everything needed to understand a failure.
+`run_seed(seed)` returns a `Report`, and `report.raise_if_failed()` raises an error with the details of a failure. The
+package builds on `paramserver.consensus.simulation`. Read the modules in this order:
+
+* `campaign` runs many seeds and lists the kinds of simulation.
+* `training` tests the data groups alone, and `system` tests complete servers and clients.
+* `server`, `worker`, `changer` and `operator` are simulated processes. `calls` and `line` connect them.
+* `reference` and `course` compute the expected weights.
+* `elastic`, `counting`, `recipe`, `locks`, `tables`, `publishing` and `zones` each test one feature.
 """
 
 from paramserver.lab.simulation.training import run_seed

@@ -1,8 +1,7 @@
-"""Calls between simulated processes: the real handlers of a server's services, without gRPC and sockets.
+"""Simulates RPCs between processes by calling a server's real handlers without gRPC or sockets.
 
-Owns the bytes in flight between the two ends of a call. Invariants: each direction keeps its order; a broken connection
-ends the call at both ends, each at its own time, the client's perhaps only by its deadline; the server's handlers see a
-context like gRPC's, and the client sees `Refusal`s. Must not know: what is called.
+Each direction of a call delivers in order. A broken connection ends the call at each end separately, and the client may
+notice only at its deadline. Handlers receive a context like gRPC's, and clients receive errors as `Refusal` exceptions.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ from paramserver.worker.transport.network import READS, Method, PushMethod, Stre
 
 
 def unavailable(why: str) -> Refusal:
-    """What gRPC makes of a connection that is not there."""
+    """Return the error that gRPC reports for a missing connection."""
     return Refusal.from_detail("UNAVAILABLE", why, None)
 
 
 class Service:
-    """What one life of a node serves: the handlers of all its services, on its event loop."""
+    """The RPC handlers and the event loop of one running server process."""
 
     def __init__(self, loop: VirtualLoop, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
         self.loop = loop
@@ -48,7 +47,7 @@ class Service:
 
 
 class ServerContext:
-    """The handler's end of a call, by shape a `grpc.aio.ServicerContext`."""
+    """The handler's end of a call. It mimics `grpc.aio.ServicerContext`."""
 
     def __init__(self, call: Call, timeout_s: float | None, metadata: Metadata) -> None:
         self._call = call
@@ -60,7 +59,7 @@ class ServerContext:
         self._arrived = asyncio.Event()
 
     def take(self, data: bytes | None) -> None:
-        """None: the client sends no more."""
+        """Queue a request. None marks the end of the client's stream."""
         if data is None:
             self._done = True
         else:
@@ -117,7 +116,7 @@ class ClientEnd:
         return self._ended
 
     async def reply(self) -> bytes | None:
-        """The next one; None after the last. Raises Refusal."""
+        """Return the next response, or None after the last. Raises Refusal."""
         while not self._replies:
             if self._ended:
                 if self._refusal is not None:
@@ -129,7 +128,7 @@ class ClientEnd:
 
 
 class Call:
-    """One call over a line of its own."""
+    """One call, over its own simulated connection."""
 
     def __init__(
         self,
@@ -167,7 +166,7 @@ class Call:
         self._line.up("", lambda: self._take(data))
 
     def close(self) -> None:
-        """The caller is not interested any more."""
+        """Cancel the call from the caller's side."""
         self._line.close()
 
     # --- in the server's process
@@ -214,8 +213,11 @@ class Call:
 
 
 class Caller:
-    """The calling process: a worker, or a node. `later` runs a function in that process; `service(node)` is what the
-    node serves now; `keep` gets every line."""
+    """A worker or node that makes calls.
+
+    `later` runs a function in the calling process. `service(node)` returns the node's current handlers. `keep` is
+    called with every new connection.
+    """
 
     def __init__(
         self,
@@ -237,7 +239,7 @@ class Caller:
     async def unary(
         self, node: NodeId, method: str, request: bytes, timeout_s: float, metadata: Metadata = ()
     ) -> bytes:
-        """Raises Refusal."""
+        """Make a unary call and return the response. Raises Refusal."""
         call = Call(self, node, method, timeout_s, metadata)
         call.send(request)
         call.send(None)
@@ -254,7 +256,7 @@ class Caller:
 
 
 class SimulatedPushStream:
-    """`paramserver.worker.transport.network.PushStream`."""
+    """A simulated `paramserver.worker.transport.network.PushStream`."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -274,7 +276,7 @@ class SimulatedPushStream:
 
 
 class SimulatedNetwork:
-    """`paramserver.worker.transport.network.Network`. A node's address is its number."""
+    """A simulated `paramserver.worker.transport.network.Network`. Node 3 has the address `node3:7000`."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller

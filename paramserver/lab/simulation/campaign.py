@@ -1,10 +1,13 @@
-"""Many seeds, one after the other or over several processes, and what they came to.
+"""Runs many simulation seeds, in one or several processes, and sums their reports.
 
-Owns which seed simulates what (of sixteen seeds two train, one is the whole system, one the whole system while replicas
-move, one the whole system while the model is saved, loaded and deleted, and the others are clients of ledgers: five of
-these on groups whose members change all the time), the sum of the
-reports, and the way of a failing seed to a smaller case. Invariants: a seed's report is the same wherever and in
-whatever order it runs; an interrupted campaign has the sum of what was done. Must not know: command lines.
+Unless the caller chooses a kind of simulation, every sixteen consecutive seeds are divided as follows:
+
+* Six run ledger clients, and five more do so under constant membership changes.
+* Two run training on the data groups.
+* Three run the complete system. One of them also moves replicas, and another saves, loads and deletes the model.
+
+A seed's report does not depend on the process or the order in which it runs. An interrupted campaign returns the totals
+of the finished seeds.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ OF_SIXTEEN = (
 
 
 def kind_of(seed: int, wanted: str = "") -> str:
-    """What a seed simulates, unless one kind is wanted for all."""
+    """Return `wanted` if it is set, or else the seed's default kind of simulation."""
     return wanted or OF_SIXTEEN[seed % len(OF_SIXTEEN)]
 
 
@@ -90,7 +93,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
 
 @contextlib.contextmanager
 def quiet() -> Iterator[None]:
-    """Without the noise that servers make in the log when a replica does not run; afterwards all is as it was."""
+    """Temporarily suppress the errors that servers log when a replica cannot run."""
     loggers = [logging.getLogger(name) for name in ("consensus", "paramserver")]
     before = [logger.level for logger in loggers]
     for logger in loggers:
@@ -108,7 +111,7 @@ def run_one(seed: int, *, kind: str = "", nodes: int | None = None, protocol: st
 
 
 def shrink_one(seed: int, report: Report, *, kind: str = "", nodes: int | None = None, protocol: str = RAFT) -> Shrunk:
-    """The smallest case found that fails as `report` did."""
+    """Return the smallest case found that fails in the same way as `report`."""
     with quiet():
         return shrink(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), report, partial(run_case, kind=kind))
 
@@ -124,9 +127,9 @@ class Totals:
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
     kinds: Counter[str] = field(default_factory=Counter)
-    """Seeds by what they simulated."""
+    """The number of seeds of each kind of simulation."""
     failed: list[Report] = field(default_factory=list)
-    """Without an order that means anything."""
+    """The reports of the failed seeds, in no particular order."""
 
     def add(self, report: Report, *, kind: str = "") -> None:
         self.seeds += 1
@@ -155,14 +158,14 @@ class Totals:
 
 
 def _begin_worker() -> None:
-    """Ctrl-C goes to all processes of the terminal; only the first one decides what becomes of it."""
+    """Ignore Ctrl-C in a pool process. The terminal sends it to all processes, and only the parent should handle it."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 def reports(
     seeds: Sequence[int], *, kind: str = "", nodes: int | None = None, jobs: int = 1, protocol: str = RAFT
 ) -> Iterator[Report]:
-    """Of each seed, as they come."""
+    """Yield each seed's report as it finishes."""
     run = partial(run_one, kind=kind, nodes=nodes, protocol=protocol)
     if jobs == 1:
         yield from map(run, seeds)
@@ -180,7 +183,7 @@ def campaign(
     protocol: str = RAFT,
     progress: Callable[[Totals, Report], None] | None = None,
 ) -> tuple[Totals, float, bool]:
-    """(what it came to, seconds it took, whether it was interrupted)."""
+    """Run the seeds, and return (totals, elapsed seconds, whether the campaign was interrupted)."""
     totals, started, interrupted = Totals(), time.monotonic(), False
     try:
         for report in reports(seeds, kind=kind, nodes=nodes, jobs=jobs, protocol=protocol):

@@ -1,8 +1,8 @@
-"""A simulated client that changes a model while it trains, through all faults, and may crash at any time.
+"""A simulated client that changes the learning rate of a model during training, and saves, loads and deletes the model.
 
-Owns the lives of one process, and what it asks for and when. It checks that each answer names the step at which group 0
-settled that change, and that a saved model holds weights and optimizer state of one version, bit by bit. Must not know:
-what servers do, what a change does to the weights (`reference.py`).
+The client may crash at any time. It checks that each learning rate response names the step that the metadata group
+(group 0) chose. It also checks that a checkpoint's weights and optimizer state are bit-identical to one version of the
+reference run (`reference.py`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ PAUSE_MS = (20, 600)
 LIFE_MS = (300, 2500)
 AWAY_MS = (1, 300)
 LATE_PERCENT, AT_ONCE_PERCENT = 10, 40
-"""Shares of the requests for a past step, and for the next possible one. The others name a future step."""
+"""The percentages of requests for a past step and for the next possible step. The rest name a future step."""
 SAVE_PERCENT = 40
 LOAD, DELETE = 100, 101
 KEEPS = (0, LOAD, LOAD, LOAD, LOAD, DELETE)
@@ -48,7 +48,7 @@ SAVE_S = 8.0
 """A client's deadline. The version that it waits for may come only after the end of the run."""
 RATES = (0.2, 0.05, 0.01, 0.003, 0.0)
 CHANGES_AFTER = 3
-"""After healing, to show that there is progress."""
+"""The number of operations to complete after the faults end, to show progress."""
 
 
 class SimulatedChanger:
@@ -57,16 +57,17 @@ class SimulatedChanger:
     def __init__(
         self, system: SystemLoad, *, keeping: bool = False, cutting: bool = False, stall_s: float | None = None
     ) -> None:
-        """`keeping`: it loads what it saved, too, and deletes the model now and then. `cutting`: it takes cuts of
-        everything. `stall_s`: as of `Saver`."""
+        """With `keeping`, the client also loads its checkpoints and deletes the model. With `cutting`, it also takes
+        cuts, which pin all models at one moment for a backup. `stall_s` is passed to `Saver`.
+        """
         self._stall_s = stall_s
         self._keeping = keeping
         self._cutting = cutting
         self._file: tuple[Checkpoint, Training] | None = None
-        """On its disk: what it saved last, and of which run."""
+        """The last checkpoint and the reference run that it came from. Both survive a crash."""
         self.life = 0
         self.left: int | None = None
-        """Changes to make before it rests; None: on and on."""
+        """The number of operations left, or None for no limit."""
         self._system = system
         self._random = stream(system.cluster.seed, self.name)
         self._session = Session(
@@ -97,7 +98,7 @@ class SimulatedChanger:
             later(between(self._random, LIFE_MS) * MS, self._die)
 
     def settle(self) -> None:
-        """No more deaths, and an end in sight."""
+        """Stop crashing, and finish after a few more operations."""
         if self.left is None:
             self.left = CHANGES_AFTER
 
@@ -119,7 +120,7 @@ class SimulatedChanger:
         if not self._closed and error is not None:
             raise Violated(f"{self.name} ended by itself: {error!r}") from error
 
-    # --- one life -----------------------------------------------------------------------------------------------------
+    # --- one run of the process ---
 
     async def _run(self, network: Network) -> None:
         system = self._system
@@ -181,7 +182,7 @@ class SimulatedChanger:
             step = await catalogue.set_learning_rate(model, rate, wanted)
         except (FailedPrecondition, NotFound) as refused:
             if wanted is None or wanted > now:
-                # Training may have gone past it while the question was under way.
+                # Training may have passed the step while the request was in flight.
                 system.cluster.counts["rate refused, meanwhile past"] += 1
             system.cluster.trace.add(self.name, f"was refused: {refused.cause}")
             system.cluster.counts["rate refused"] += 1
@@ -214,7 +215,7 @@ class SimulatedChanger:
         self._check(saver, saved, wanted)
 
     async def _cut(self, saver: Saver, catalogue: Catalogue) -> None:
-        """All groups have to have stood still together: then none of them was past the version that is in the cut."""
+        """Take a cut and check it. All groups must have paused together, so no group may have passed the cut's version."""
         system, cluster = self._system, self._system.cluster
         cluster.trace.add(self.name, "takes a cut")
         before = system.course(1).steps_seen(cluster.scheduler.now_us)
@@ -276,7 +277,7 @@ class SimulatedChanger:
         self._file = saved, training
 
     async def _load(self, loader: Loader, saved: Checkpoint, training: Training) -> None:
-        """Over the model that there is, or under its free name."""
+        """Load a checkpoint, replacing the model if it exists and creating it otherwise."""
         system = self._system
         if not system.offered(saved.step, saved.rates, training):
             return

@@ -52,8 +52,11 @@ Counts = npt.NDArray[np.int64]
 
 
 def counts_in(weights: Flat, ranks: int, who: str) -> Counts:
-    """By block and rank, the pushes that the weights contain. Raises Violated unless they are steps 0, 1, 2 and so on,
-    each once (Y1 one-clock-per-rank)."""
+    """Return the number of pushes in the weights, by block and rank.
+
+    Raises Violated unless the pushes are steps 0, 1, 2 and so on, each applied once (Y1 one-clock-per-rank). For
+    example, after steps 0 to 2 a rank's two columns hold 3 and 1 + 2 + 3 = 6.
+    """
     rows = weights.reshape(-1, BLOCK_ELEMENTS // COLUMNS, COLUMNS)
     counts, sums = rows[:, 0, 0 : 2 * ranks : 2], rows[:, 0, 1 : 2 * ranks : 2]
     if not ((rows == rows[:, :1]).all() and (sums == counts * (counts + 1) / 2).all()):
@@ -173,7 +176,7 @@ class CountingLoad(SystemLoad):
         return self._healed
 
     def goal(self, rank: int) -> float:
-        """The step at which the rank rests."""
+        """Return the step at which the rank stops training."""
         return np.inf if self._goals is None else self._goals[rank]
 
     def is_gone(self, rank: int) -> bool:
@@ -219,5 +222,5 @@ class CountingLoad(SystemLoad):
 
 
 def run_counting_case(case: Case) -> Report:
-    """The same case gives the same report, trace hash included."""
+    """Run the counting workload. The same case always gives the same report and trace hash."""
     return run_load(case, CountingLoad(seed=case.seed, load_ms=case.options.load_ms))

@@ -1,8 +1,8 @@
-"""One generation of the simulated model: the bits that it must have, and the steps that its ranks have finished.
+"""Tracks the expected weights and the training progress of one generation of the simulated model.
 
-Owns the reference run of that generation, the changes of the learning rate that group 0 settled for it, and the time at
-which a rank first saw the end of each step. A loaded generation continues the run from which its file was saved.
-Must not know: workers' processes, servers.
+Loading a checkpoint starts a new generation, which continues the run that the checkpoint came from. A `Course` holds
+the generation's reference run, the learning rate changes that the metadata group (group 0) has finalized, and the time
+at which each step was first seen to finish.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ class Course:
         self.blocks = {one.group: one.numbers for one in model.shards}
         """The blocks of each data group."""
         self.goal: int | None = None
-        """Where its ranks rest; None: they go on and on."""
+        """The step at which the ranks stop, or None for no limit."""
         self.first = model.loaded.step if model.loaded is not None else 0
         self.steps = self.first
-        """The end of so many steps was seen by some rank."""
+        """The highest number of finished steps that any rank has seen."""
         self._seen_at_us: list[int] = [0] * (self.first + 1)
-        """[steps]: when a rank first saw the end of that many."""
+        """Item n is the time at which a rank first saw n finished steps."""
         self._settled = {one.number: one for one in model.rates if one.stage is RateStage.DONE}
         training.rate_at = self.rate_at
 
@@ -39,7 +39,7 @@ class Course:
         return self._settled
 
     def decided(self, model: ModelRecord) -> None:
-        """As group 0 has it now, on some replica."""
+        """Record and check the learning rate changes in one metadata replica's record of the model."""
         for change in model.rates:
             if change.stage is RateStage.HOLDING:
                 continue
@@ -52,7 +52,7 @@ class Course:
                 raise Violated(f"one replica of group 0 settled {known}, another one {change}")
 
     def rate_at(self, step: int) -> float | None:
-        """By the changes that are settled: the last one of the latest step up to this one."""
+        """Return the learning rate of the latest finalized change at or before `step`, or None if there is none."""
         begun = [change for change in self._settled.values() if change.step <= step]
         return max(begun, key=lambda one: (one.step, one.number)).learning_rate if begun else None
 
@@ -63,5 +63,5 @@ class Course:
         self.cluster.trace.add(f"rank {rank}", f"has version {step} of everything")
 
     def steps_seen(self, at_us: int) -> int:
-        """The end of so many steps had been seen by then."""
+        """Return the number of finished steps that the ranks had seen by `at_us`."""
         return max(bisect_right(self._seen_at_us, at_us) - 1, self.first)

@@ -1,8 +1,7 @@
-"""What a training run must come to whose workers come and go: each block's step is the mean over those whose
-contributions its command names (E1 elastic-ranks).
+"""Computes the expected result of elastic training, in which workers join and leave.
 
-Owns who contributed to each step of each block, as the first replica applied it; any other one that applies something
-else is a violation. Must not know: who is there, why somebody is not.
+Each step of a block must use the mean over the contributors named in its log command (E1 elastic-ranks). The first
+replica to apply a step defines its contributors. It is a violation if another replica applies different contributors.
 """
 
 from __future__ import annotations
@@ -24,24 +23,26 @@ from paramserver.wire.protos import RankView
 
 
 class WholeSteps(Training):
-    """A worker's client pushes a step or skips it; it leaves no single block out."""
+    """A reference run in which a worker pushes or skips an entire step, never a single block, as the real client does."""
 
     def kind(self, rank: int, step: int, block: int) -> PushKind:
         return PushKind.SKIP if super().kind(rank, step, block) is PushKind.SKIP else PushKind.GRADIENT
 
 
 class ElasticSteps(WholeSteps):
-    """Its steps can be computed once they were applied somewhere."""
+    """A reference run that can compute a step only after some replica has applied it."""
 
     def __init__(self, seed: int, spec: ModelSpec, codecs: Codecs | None = None) -> None:
         super().__init__(seed, spec, codecs)
         self._members: dict[tuple[int, int], tuple[tuple[int, int], ...]] = {}
         self._views: dict[int, RankView] = {}
-        """By number, as group 0 has decided them."""
+        """The views (assignments of ranks to workers) that the metadata group has decided, by view number."""
 
     def decided(self, view: RankView, rounds: Sequence[RoundRecord]) -> bool:
-        """Whether the roster of a round has ended before the round, and that was not seen before. `rounds`: as group 0
-        lists them."""
+        """Record a view. Return True if it is new and replaces the roster of an unfinished round.
+
+        `rounds` is the metadata group's list of rounds.
+        """
         before, new = self._views.get(view.number - 1), view.number not in self._views
         self._views[view.number] = view
         if new and len(rounds) > 1:
@@ -50,7 +51,7 @@ class ElasticSteps(WholeSteps):
         return new and again
 
     def _check_listed(self, one: RoundRecord, later: RoundRecord) -> None:
-        """The list says of each block whose contributions it had (E7 listed-rounds)."""
+        """Check that the list of rounds names the actual contributors of each block (E7 listed-rounds)."""
         again = later.round == one.round
         had = (blocks_in(later.before) if again else set(range(self.layout.blocks))) - blocks_in(one.before)
         listed = tuple((member.weight - 1, member.weight) for member in one.members)
@@ -59,7 +60,7 @@ class ElasticSteps(WholeSteps):
                 raise Violated(f"round {one.round}, block {block}: {listed} are listed, {known} contributed")
 
     def counted(self, result: Updated) -> None:
-        """A replica has applied this."""
+        """Record and check the contributors of an update that a replica has applied."""
         what = f"block {result.block}, step {result.step}"
         view = self._views[result.view]
         ranks = tuple(rank for rank, epoch in enumerate(view.lease_epochs) if epoch)
@@ -69,7 +70,7 @@ class ElasticSteps(WholeSteps):
             raise Violated(f"{what}: the roster is of round {view.first_step}")
         if len(ranks) < self.spec.min_workers:
             raise Violated(f"{what}: only ranks {ranks} contributed")
-        # In rounds a member has any free place; its weight says which worker it is.
+        # In rounds mode a worker gets any free rank, so the simulation identifies the worker by its weight.
         members = tuple((view.weights[rank] - 1, view.weights[rank]) if view.weights else (rank, 1) for rank in ranks)
         known = self._members.setdefault((result.step, result.block), members)
         if known != members:
@@ -83,16 +84,16 @@ class ElasticSteps(WholeSteps):
 
 
 def draw_members(source: random.Random, spec: ModelSpec, mode: Mode) -> tuple[ModelSpec, int]:
-    """The same model for workers that come and go, and how many there are."""
+    """Return an elastic variant of the model spec, and the number of workers."""
     workers, least = source.choice((2, 3, 3, 4)), source.choice((1, 1, 2))
     if mode is Mode.ELASTIC:
         return replace(spec, mode=mode, ranks=workers, min_workers=least), workers
-    # Who comes back takes another place until the lease of its earlier life has ended.
+    # Leave spare ranks, because a restarted worker takes a new rank while its old lease is still valid.
     return replace(spec, mode=mode, ranks=16, min_workers=least, grace_ms=source.choice((0, 100, 600))), workers
 
 
 def draw_absences(source: random.Random, ranks: int, duration_ms: int) -> list[tuple[int, int, int]]:
-    """(at_ms, rank, away_ms) of workers that are killed; many are away for longer than their lease."""
+    """Return (at_ms, rank, away_ms) for each worker kill. Many absences last longer than the lease."""
     absences, at_ms = [], source.randrange(100, 1000)
     while at_ms < duration_ms:
         absences.append((at_ms, source.randrange(ranks), source.choice((50, 400, 1500, 3000))))
@@ -101,7 +102,7 @@ def draw_absences(source: random.Random, ranks: int, duration_ms: int) -> list[t
 
 
 def watch(machine: ShardMachine, told: Callable[[Updated], None]) -> None:
-    """Tell of every update that this replica applies."""
+    """Call `told` for every update that this replica applies."""
     apply = machine.apply
 
     def observed(entry: Entry) -> Result:

@@ -1,9 +1,10 @@
-"""A connection between a rank and a node: two ordered directions that break together.
+"""Simulates a connection between a worker (a rank) and a node.
 
-Owns the messages in flight. Invariants: each direction keeps its order; after a break nothing arrives any more, not
-even the message under way, which was cut in its middle; each end learns of the break once, at a time of its own, the
-rank perhaps only by keepalive. Some that may be `lame` have another fault of lanes: from some message on one direction
-is dead, of which nobody is told, or trickles. Must not know: frames.
+Each direction delivers in order. When the connection breaks, all messages in flight are lost. Each end is notified
+once, after its own delay, and the worker may find out only through a keepalive.
+
+A connection created with `lame=True` may also get a one-way fault, as real data connections can. After a few messages,
+one direction either drops everything silently or becomes very slow.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from paramserver.consensus.simulation.schedule import MS
 
 NOTICE_US = (50, 5 * MS)
 KEEPALIVE_US = (10_000 * MS, 15_000 * MS)
-"""When a client notices a connection that broke without a word (worker/transport/channels.py)."""
+"""The delay until a client detects a silently broken connection (worker/transport/channels.py)."""
 TRICKLE_US = (5 * MS, 200 * MS)
-"""For each message of a direction that trickles."""
+"""The extra delay per message in a slow direction."""
 LAME_AFTER = 20
-"""At most so many messages."""
+"""The maximum number of messages that pass before a one-way fault starts."""
 LAME_OF = 200
-"""Where a connection breaks at one message of 10,000, one connection of so many is lame."""
+"""An eligible connection gets a one-way fault with probability `client_loss_permille / LAME_OF`."""
 LINES_KEPT = 512
-"""Before those that broke are forgotten."""
+"""The number of tracked connections above which broken connections are discarded."""
 
 
 class Line:
@@ -50,20 +51,20 @@ class Line:
         self._free_us = {"up": 0, "down": 0}
         self.broken = not node.running
         self._lame = ""
-        """The direction with a fault; empty: none."""
+        """The direction with a one-way fault, or "" if there is none."""
         self._lame_after = 0
-        """Messages that still pass there."""
+        """The number of messages that still pass before the fault starts."""
         self._dead = False
         if lame and source.randrange(LAME_OF) < cluster.network.profile.client_loss_permille:
             self._lame, self._dead = source.choice(("up", "down")), source.random() < 0.5
             self._lame_after = source.randrange(LAME_AFTER)
 
     def up(self, what: str, action: Callable[[], None]) -> None:
-        """To the server; runs in its process."""
+        """Send a message to the server. `action` runs in the server's process on arrival."""
         self._travel("up", lambda: self.node.later(0, what, self._unless_broken(action)))
 
     def down(self, action: Callable[[], None]) -> None:
-        """To the rank."""
+        """Send a message to the worker. `action` runs on arrival."""
         self._travel("down", action)
 
     def _unless_broken(self, action: Callable[[], None]) -> Callable[[], None]:
@@ -89,7 +90,7 @@ class Line:
         scheduler.at(at, self._unless_broken(action))
 
     def break_off(self, *, told: bool = True) -> None:
-        """The connection is gone. `told`: the rank's kernel notices."""
+        """Break the connection. With `told`, the worker notices promptly instead of through a keepalive."""
         if self.broken:
             return
         self.broken = True
@@ -99,7 +100,7 @@ class Line:
             self.node.later(between(self._random, NOTICE_US), "", self._server_told)
 
     def close(self) -> None:
-        """The rank hangs up."""
+        """Close the connection from the worker's side."""
         if not self.broken:
             self.broken = True
             if self.node.life == self._life:
@@ -111,7 +112,7 @@ class Line:
 
 
 class Lines:
-    """All there are between ranks and nodes."""
+    """All connections between workers and nodes."""
 
     def __init__(self) -> None:
         self._lines: list[Line] = []
