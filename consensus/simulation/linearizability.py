@@ -85,7 +85,7 @@ class Answer(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a check. `stuck` is the operation whose result no valid order explains. `work` counts search steps."""
+    """The result of a check. `stuck` is the operation that no valid order explains. `work` counts search steps."""
 
     answer: Answer
     work: int

@@ -400,7 +400,7 @@ class SimulatedNode:
         self.later(self._context.runtime_options.tick_ms * MS, "", tick)
 
     def kill(self, reason: str) -> None:
-        """Kill the process. Its peers may see their connections close. Its unsynced writes survive in the page cache."""
+        """Kill the process. Peers may see their connections close. Unsynced writes survive in the page cache."""
         self.filesystem.kill()
         self._gone(reason, silent=False)
 

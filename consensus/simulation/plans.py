@@ -175,7 +175,7 @@ def _draw_transfers(source: random.Random, at_ms: int, groups: tuple[GroupId, ..
 
 
 def _draw_cut(source: random.Random, nodes: tuple[NodeId, ...]) -> Links:
-    """Return the links to cut for a random partition shape, such as two halves, an isolated node, a bridge or a chain."""
+    """Return the links to cut for a random partition, such as two halves, an isolated node, a bridge or a chain."""
     links = _all_links(nodes)
     shape = source.choice(("halves", "halves", "alone", "one-way", "one-way halves", "bridge", "chain", "some"))
     if shape in ("halves", "one-way halves"):

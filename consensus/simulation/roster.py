@@ -86,7 +86,7 @@ class Roster:
         return max(self._known[group], key=lambda one: one.index).configuration
 
     def relevant(self, group: GroupId) -> list[Configuration]:
-        """Return the configurations that may still form quorums: the last committed configuration and all later ones."""
+        """Return the configurations that may still form quorums: the last committed one and all later ones."""
         return [one.configuration for one in self._known[group]]
 
     # --- damage -----------------------------------------------------------------------------------------------------

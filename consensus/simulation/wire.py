@@ -33,7 +33,7 @@ def through_codec(source: NodeId, envelopes: Sequence[Envelope]) -> Sequence[Env
 
 
 def _written_out(envelope: Envelope) -> Envelope:
-    """Return the envelope as it should decode. The encoder makes a configuration's implicit next replica id explicit."""
+    """Return the expected decoded envelope. The encoder fills in a configuration's next replica id."""
     message = envelope.message
     if not isinstance(message, SnapshotChunk):
         return envelope
