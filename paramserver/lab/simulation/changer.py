@@ -215,7 +215,7 @@ class SimulatedChanger:
         self._check(saver, saved, wanted)
 
     async def _cut(self, saver: Saver, catalogue: Catalogue) -> None:
-        """Take a cut and check it. All groups must have paused together, so no group may have passed the cut's version."""
+        """Take a cut and check it. All groups must have paused together, so no group may be past its version."""
         system, cluster = self._system, self._system.cluster
         cluster.trace.add(self.name, "takes a cut")
         before = system.course(1).steps_seen(cluster.scheduler.now_us)

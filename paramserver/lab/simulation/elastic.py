@@ -23,7 +23,7 @@ from paramserver.wire.protos import RankView
 
 
 class WholeSteps(Training):
-    """A reference run in which a worker pushes or skips an entire step, never a single block, as the real client does."""
+    """A reference run in which workers never omit a single block. They push or skip entire steps."""
 
     def kind(self, rank: int, step: int, block: int) -> PushKind:
         return PushKind.SKIP if super().kind(rank, step, block) is PushKind.SKIP else PushKind.GRADIENT

@@ -1,9 +1,11 @@
-"""Clients that compete for locks and meet at a barrier, on a simulated cluster under all faults.
+"""Simulates clients that compete for locks and meet at a barrier while faults are injected.
 
-The clients are killed and paused at random. The checks are that two clients never believe that they hold one lock (L1
-one-holder), that the servers end no claim that its holder still relies on (L2 holder-knows-first), that locks are
-granted in the order of their queues with rising tokens (L3 rising-tokens), and that no party leaves a barrier before
-all ranks have reached it (L4 live-parties).
+The clients are killed and paused at random. The checks are:
+
+* Two clients never believe that they hold the same lock (L1 one-holder).
+* The servers never end a claim while its holder still relies on it (L2 holder-knows-first).
+* Locks are granted in queue order, with increasing fencing tokens (L3 rising-tokens).
+* No client leaves a barrier before all ranks have reached it (L4 live-parties).
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ HOLD_MS = ((1, 30), (1, 30), (100, 900))
 PATIENCE_S = (0.01, 0.3, 5.0, 5.0)
 PAUSE_MS = (100, 800)
 GRANTS_AFTER = 2
-"""After healing, each contender acquires a lock this often, and the barrier passes this many more steps."""
+"""After the faults end, each contender acquires a lock this many times, and the barrier passes this many more steps."""
 
 
 class LocksLoad(SystemLoad):
@@ -48,11 +50,11 @@ class LocksLoad(SystemLoad):
         self._visited = False
         self._clients: list[_Contender | _Rank] = []
         self._states: dict[int, Locks] = {}
-        """By log index: the state of the first replica that applied the entry."""
+        """The lock state after each log index, taken from the first replica that applied the entry."""
         self._newest = Locks()
         self._granted: dict[str, list[Claim]] = defaultdict(list)
         self.arrived = [-1] * PARTIES
-        """By rank: the highest step at which it has called the barrier."""
+        """The highest step at which each rank has called the barrier."""
         self.last_step: int | None = None
 
     def begin(self, cluster: Cluster) -> None:
@@ -99,7 +101,7 @@ class LocksLoad(SystemLoad):
         self.cluster.counts["locks granted"] += 1
 
     def kill_leader(self, for_ms: int) -> None:
-        """Of the metadata group."""
+        """Kill the leader of the metadata group, and restart it after `for_ms`."""
         cluster, leader = self.cluster, self.cluster.leader_of(CATALOGUE_GROUP)
         if leader is not None and cluster.nodes[leader].running and not self._healed:
             cluster.counts["leaders killed under a holder"] += 1
@@ -125,7 +127,7 @@ class LocksLoad(SystemLoad):
         return [client.name for client in self._clients if not client.finished] + claims
 
     def _check_catalogue(self, node: NodeId, machine: CatalogueMachine) -> None:
-        """Replicas are compared after each entry."""
+        """Skip the final check, because `_applied` compares the replicas after each entry."""
 
     def close(self) -> None:
         super().close()
@@ -147,7 +149,8 @@ class _Contender(SimulatedProcess[LocksLoad]):
             try:
                 async with asyncio.timeout(self.random.choice(PATIENCE_S)):
                     await claim.granted()
-            except (TimeoutError, DeadlineExceeded, FailedPrecondition):  # the last: renewals were too slow
+            # FailedPrecondition means that the lease renewals were too slow.
+            except (TimeoutError, DeadlineExceeded, FailedPrecondition):
                 load.cluster.counts["waits given up"] += 1
             else:
                 if claim.remaining_s():  # this process may have been paused since the response
@@ -170,7 +173,9 @@ class _Contender(SimulatedProcess[LocksLoad]):
 
 
 class _Rank(SimulatedProcess[LocksLoad]):
-    """Restarts at its last step or an earlier one. Rank 0 is slow, so the others mostly die while they wait."""
+    """A barrier participant that restarts at its last step or an earlier step. Rank 0 is slow, so the other ranks are
+    usually killed while they wait.
+    """
 
     finished = False
 
@@ -195,5 +200,5 @@ class _Rank(SimulatedProcess[LocksLoad]):
 
 
 def run_locks_case(case: Case) -> Report:
-    """The same case gives the same report, trace hash included."""
+    """Run the locks workload. The same case always gives the same report and trace hash."""
     return run_load(case, LocksLoad(seed=case.seed, load_ms=case.options.load_ms))

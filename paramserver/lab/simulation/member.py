@@ -1,8 +1,8 @@
-"""A worker of the simulated cluster whose model is trained in rounds: it joins, takes local steps, contributes, leaves,
-stalls, dies and comes back.
+"""A simulated worker that trains in rounds, where each round is many local steps followed by one exchange.
 
-What it checks: the weights that it goes on with have the bits of the reference run, and what it is told of its
-contribution is what the roster says. Must not know: what servers do.
+The worker joins, contributes, leaves, stalls, crashes and restarts. It checks that each round starts from weights that
+are bit-identical to the reference run. It also checks that a contribution reported as counted appears on the round's
+roster (its list of members).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from paramserver.worker.transport.network import Network
 from paramserver.worker.types.tensors import Tensors
 
 LOCAL_STEPS_MS = ((0, 20), (0, 20), (0, 20), (100, 1500))
-"""The last one is a member that stalls."""
+"""The ranges for the duration of a round's local steps. The last range simulates a straggler."""
 AWAY_S = 0.3
 LEAVES_PERCENT = 5
 DIES_PERCENT = 5
@@ -37,7 +37,9 @@ AWAY_MS = (50, 400, 1500)
 
 
 class SimulatedMember(SimulatedWorker):
-    """`rank` is its number among the workers; its weight is one more, so that a roster says who is on it."""
+    """A worker in rounds mode. `rank` only numbers the workers. A worker contributes with weight `rank + 1`, which
+    identifies it on a roster.
+    """
 
     async def _open_and_train(
         self,
@@ -78,7 +80,7 @@ class SimulatedMember(SimulatedWorker):
             await engine.close(release=False)
 
     def _dies_soon(self) -> None:
-        """Perhaps when it is on the roster, and has contributed to some blocks."""
+        """Schedule a kill, which may hit after the worker is on the roster and has contributed to only some blocks."""
         life, scheduler = self.life, self._system.cluster.scheduler
         delay_us = between(self._random, DIES_WITHIN_MS) * MS
         away_ms = self._random.choice(AWAY_MS)
@@ -93,7 +95,7 @@ class SimulatedMember(SimulatedWorker):
                 await asyncio.sleep(AWAY_S)
 
     async def _contribute(self, engine: MemberEngine, tensors: Tensors, course: Course) -> None:
-        """Until it wants to leave."""
+        """Contribute to rounds until the worker randomly decides to leave."""
         training, weight = course.training, self.rank + 1
         while True:
             step = engine.step
@@ -110,7 +112,9 @@ class SimulatedMember(SimulatedWorker):
             tensors.flat = np.full_like(tensors.flat, np.nan)
             if self._random.randrange(100) < DIES_PERCENT:
                 self._dies_soon()
-            if kind is PushKind.SKIP and step % 2:  # in the other rounds it skips for all, as older clients do
+            # In odd rounds a skip excludes only this worker. In even rounds it skips the round for all workers, as
+            # older clients do.
+            if kind is PushKind.SKIP and step % 2:
                 done = await engine.contribute(PushKind.EMPTY, None, 0, tensors)
                 course.cluster.counts["excluded members"] += 1
                 if done.counted:

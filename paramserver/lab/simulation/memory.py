@@ -1,9 +1,8 @@
-"""Flips a bit in a replica's memory unnoticed (fault: a replica that diverges).
+"""Silently flips a bit in a replica's memory (fault: a replica that diverges).
 
-Owns when this happens, to which replica, and what may follow until the replica is rebuilt: wrong values at workers, and
-alarms. Invariants: at most one replica of a group is wrong at a time, and all others run, since between two nobody can
-tell which is right. The flipped bit is chosen so that later updates cannot correct it. Must not know: how it is
-noticed.
+Until the replica is rebuilt, workers may receive wrong values and servers may raise alarms. At most one replica of a
+group is wrong at a time, and all other replicas must be running, because two replicas alone cannot tell which is right.
+The flipped bit is chosen so that later updates cannot correct it.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ from paramserver.server.shard.state import Shard
 AFTERMATH_MS = 2000
 """Wrong values may still arrive this long after the replica was rebuilt."""
 TOP_BIT = 1 << 30
-"""A bit of the exponent, so that no rounding of a later result gives the right value again."""
+"""The top exponent bit of a float32. The error is too large to disappear through rounding."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryFlip:
-    """`leads`: the group's leader is hit, otherwise one of its followers."""
+    """A planned bit flip. It hits the group's leader if `leads` is True, and a follower otherwise."""
 
     at_ms: int
     group: GroupId
@@ -45,7 +44,7 @@ class Hit:
 
     @property
     def rebuilt(self) -> bool:
-        """A snapshot has replaced the state, be it to repair the replica or because it lagged behind."""
+        """Whether a snapshot has replaced the state, either as a repair or because the replica lagged."""
         return self.machine.shards is not self.shards
 
 
@@ -66,11 +65,11 @@ class WrongMemory:
 
     @property
     def unnoticed(self) -> list[GroupId]:
-        """Groups in which a replica is wrong, or not yet rebuilt."""
+        """The groups whose corrupted replica has not been rebuilt yet."""
         return [group for group, hit in self._hits.items() if not hit.rebuilt]
 
     def may_be_wrong(self, group: GroupId) -> bool:
-        """Whether values of the group, and alarms, may come from a replica that was hit."""
+        """Return whether a corrupted replica may currently cause wrong values or alarms in the group."""
         hit, now_us = self._hits.get(group), self._cluster.scheduler.now_us
         if hit is None or not hit.rebuilt:
             return hit is not None
@@ -103,7 +102,7 @@ class WrongMemory:
 
 
 def _parts(machine: ShardMachine) -> list[tuple[str, Flat]]:
-    """Of open models: what the next version is computed from."""
+    """Return the named weight and optimizer arrays of all initialized models. The next version depends on them."""
     found: list[tuple[str, Flat]] = []
     for shard in machine.shards.values():
         for index, block in enumerate(shard.published):

@@ -1,4 +1,4 @@
-"""The model and codecs that a seed draws, and digests that compare the replicas of a data group."""
+"""Generates a random model and codecs for a seed, and computes digests for comparing a data group's replicas."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from paramserver.server.shard.rank_values import RankValues
 
 
 def draw_spec(source: random.Random) -> ModelSpec:
-    """A model of a few small blocks."""
+    """Return a random model with a few small blocks."""
     return ModelSpec(
         name="simulated",
         tensors=(TensorSpec("a", (37, 61)), TensorSpec("b", (source.randrange(1, 3000),)), TensorSpec("c", ())),
@@ -29,8 +29,10 @@ def draw_spec(source: random.Random) -> ModelSpec:
 
 
 def draw_codecs(seed: int, spec: ModelSpec) -> tuple[ModelSpec, Codecs]:
-    """In which the sums of a seed's run are logged, and its ranks push and have weights come back: each its own. From a
-    stream apart, so that a seed has the faults it always had."""
+    """Choose the log's codec, and each rank's codecs for gradients and weights.
+
+    The choices use a separate random stream, so they do not affect the seed's faults.
+    """
     source = stream(seed, "codecs")
     choice = (Codec.FP32, Codec.FP32, Codec.BF16, Codec.FP16)
     logged = replace(spec, log_codec=source.choice(choice))
@@ -39,7 +41,7 @@ def draw_codecs(seed: int, spec: ModelSpec) -> tuple[ModelSpec, Codecs]:
 
 
 def shard_digest(machine: StateMachine) -> bytes:
-    """Equal for equal states of a data group."""
+    """Return a digest of a data group replica's state."""
     if not isinstance(machine, ShardMachine):
         raise Violated(f"not a shard: {machine!r}")
     return digest(
@@ -55,6 +57,6 @@ def shard_digest(machine: StateMachine) -> bytes:
 
 
 def values_digest(values: RankValues) -> bytes:
-    """Equal for equal gathers and tracked state."""
+    """Return a digest of the values that ranks have gathered or stored as tracked state."""
     gathered = [(name, sorted(one.values.items()), one.complete) for name, one in values.gathered.items()]
     return digest([repr((gathered, values.records)).encode()])

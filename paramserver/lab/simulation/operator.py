@@ -1,8 +1,7 @@
-"""A simulated operator who moves replicas, drains and replaces nodes, and transfers leaderships during training.
+"""A simulated operator that moves replicas, drains and replaces nodes, and transfers leadership during training.
 
-Owns what is asked for and when. Each request goes to the leader of group 0 over ordinary calls, and is repeated until
-it is answered. Invariant: a refusal is final, and a refused request changes nothing. Must not know: how anything is
-carried out.
+Each request is an ordinary RPC to the leader of the metadata group (group 0), and is retried until it gets a response.
+A rejection is final, and a rejected request changes nothing.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ if TYPE_CHECKING:
     from paramserver.lab.simulation.system import SystemLoad
 
 PAUSE_MS = (20, 400)
-"""Between an answer and the next request."""
+"""The delay between a response and the next request."""
 AGAIN_S = 0.1
 CALL_TIMEOUT_S = 2.0
 
 
 class SimulatedOperator:
-    """For these nodes and groups, through the whole run. The last of `nodes` holds nothing at first."""
+    """Sends random requests about these nodes and groups. The last of `nodes` starts without replicas."""
 
     def __init__(self, system: SystemLoad, nodes: Sequence[NodeId], groups: Sequence[GroupId]) -> None:
         self._system = system
@@ -43,7 +42,7 @@ class SimulatedOperator:
         self._sequence = 0
         self._asking = 0
         self._replaces = 1
-        """Nodes it still has to give away."""
+        """The number of node replacements that the operator may still request."""
         self._over = False
         scheduler = system.cluster.scheduler
 
@@ -60,19 +59,19 @@ class SimulatedOperator:
             self._loop.create_task(self._run(), name="operator")
 
     def settle(self) -> None:
-        """It wants nothing more."""
+        """Stop sending new requests."""
         self._over = True
 
     @property
     def idle(self) -> bool:
-        """No request waits for its answer."""
+        """Whether no request is in flight."""
         return not self._asking
 
     def close(self) -> None:
         self._over = True
         self._loop.close()
 
-    # --- what it does
+    # --- requests ---
 
     async def _run(self) -> None:
         while not self._over:
@@ -84,7 +83,7 @@ class SimulatedOperator:
             self._asking = 0
 
     def _draw(self, source: random.Random) -> tuple[str, pb.ReshapeRequest]:
-        """The kind of request, and the request. Some ask for the impossible."""
+        """Return a random request and the name of its kind. Some requests are deliberately impossible."""
         *first, spare = self._nodes
         group, node = source.choice(self._groups), source.choice(self._nodes)
         other = spare if source.random() < 0.6 else source.choice(self._nodes)
@@ -133,7 +132,7 @@ class SimulatedOperator:
         return done
 
     async def _leader(self, method: str, request: bytes) -> bytes:
-        """Ask the leader of group 0. Raises `Refusal` if the refusal is final, or once the run is ending."""
+        """Call the metadata group's leader, with retries. Raises `Refusal` on a final error or at shutdown."""
         node = self._random.choice(self._nodes)
         while True:
             try:

@@ -1,7 +1,7 @@
-"""A client left over from another cluster that had these addresses, or from this one before it was begun anew.
+"""A simulated stale client, which belongs to an earlier cluster at the same addresses.
 
-Owns what it asks for and when: again and again, through all faults, it tries to create a model and to list them.
-Invariant: every server refuses, and reveals nothing. Must not know: what servers do.
+The earlier cluster had either a different id, or the same id and different data directories. Throughout the run, the
+client tries to create and list models. Every server must reject it and reveal nothing.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 PAUSE_MS = (50, 800)
 PATIENCE_S = 2.0
-"""For servers that are down to be asked."""
+"""The timeout of one attempt, which is needed because servers may be down."""
 ANOTHER = bytes(reversed(CLUSTER))
 FOLDERS = frozenset({b"emptied since..."})
 
@@ -86,7 +86,7 @@ class SimulatedOutsider:
                 )
 
     async def _ask(self, known: KnownCluster) -> None:
-        """Start afresh each time: a client that has learned of the mismatch would not ask again."""
+        """Send one request from a new client. A client that has already seen the mismatch would not send another."""
         client, secret = self._random.randbytes(16), self._random.randbytes(32)
         session = Session(known.identity.hex(), client, secret, starts=1)
         network = ClusterNetwork(SimulatedNetwork(self._caller), known)

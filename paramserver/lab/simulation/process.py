@@ -1,4 +1,4 @@
-"""A simulated client process, which is killed at random until the cluster is healed."""
+"""A simulated client process, which is killed at random until the fault phase ends."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ AWAY_MS = (1, 1500)
 
 
 class SimulatedProcess(Generic[Load]):
-    """One process that dies and starts again with its session."""
+    """A client process that keeps its session across restarts. Subclasses implement `work`."""
 
     def __init__(self, load: Load, name: str) -> None:
         self.name = name

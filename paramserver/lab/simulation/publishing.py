@@ -1,10 +1,14 @@
-"""Weights that are published and followed on a simulated cluster, through all faults, while a model trains beside them.
+"""Simulates publishing and reading weights under faults, while another model trains on the same cluster.
 
-Two clients compete to publish under one name, and die in the middle of it; others follow. Owns what was offered, and
-what group 0 decided. It checks that each version that a reader gets is one that was offered, whole (P1 whole-versions);
-that the newest version only rises, in group 0 and for each reader, and holds what was acknowledged (P2
-never-backwards); that it comes from who held the lease at that moment (P3 one-publisher); and that a reader who gets
-only what changed has the same bits (P5 exact-deltas). Must not know: how versions are sent or read.
+Two publishers compete for one name and are killed at random. Two readers follow that name. The checks are:
+
+* A reader gets only complete versions that a publisher offered (P1 whole-versions).
+* The newest version never decreases, in the metadata group (group 0) or for a reader, and includes every acknowledged
+  version (P2 never-backwards).
+* Each version comes from the publisher that held the lease at that moment (P3 one-publisher).
+* A reader that downloads only a delta gets bit-identical weights (P5 exact-deltas).
+
+Versions are ordered by (epoch, version). A rollback starts a new epoch.
 """
 
 from __future__ import annotations
@@ -38,24 +42,24 @@ AGAIN_MS = (100, 500)
 TIMEOUT_S = 6.0
 ROLLBACK_PERCENT = 12
 VERSIONS_AFTER = 3
-"""After healing, to show that there is progress."""
+"""The number of versions to publish after the faults end, to show progress."""
 
 
 class PublishingLoad(SystemLoad):
-    """The whole system, and beside its training what is published."""
+    """The complete system workload, plus publishers and readers."""
 
     def __init__(self, *, seed: int, load_ms: int) -> None:
         super().__init__(seed=seed, load_ms=load_ms)
         self._visited = False
         self._clients: list[SimulatedClient] = []
         self.contents: dict[str, tuple[str, int]] = {}
-        """Digest -> who offered it, and the version."""
+        """Maps the digest of each offered version to its publisher and version number."""
         self.sessions: dict[int, str] = {}
-        """Of publishers."""
+        """Maps each publisher's session id to its name."""
         self.heads: list[tuple[int, int]] = []
-        """Each newest (epoch, version) in the order in which group 0 decided them."""
+        """Every (epoch, version) that became the newest, in the order in which the metadata group committed them."""
         self.newest = NOTHING
-        """The highest (epoch, version) that a publisher was told of."""
+        """The highest (epoch, version) that was acknowledged to a publisher."""
         self.goal: int | None = None
 
     def begin(self, cluster: Cluster) -> None:
@@ -96,7 +100,7 @@ class PublishingLoad(SystemLoad):
         one = model.published[-1]
         head = (one.epoch, one.version)
         if head in self.heads:
-            return  # decided before, and now by another replica
+            return  # Another replica has already applied this entry.
         if self.heads and head < self.heads[-1]:
             raise Violated(f"the newest version went from {self.heads[-1]} back to {head}")
         before = self.heads[-1] if self.heads else head
@@ -105,7 +109,9 @@ class PublishingLoad(SystemLoad):
         self.check_decided(model, one.epoch == before[0])
 
     def check_decided(self, model: ModelRecord, went_on: bool) -> None:
-        """The newest version of `model`. `went_on`: it was published, not gone back to."""
+        """Check the newest version of `model`. `went_on` is True for a newly published version and False for a
+        rollback.
+        """
         one = model.published[-1]
         who, version = self.contents[one.digest.hex()]
         if version != one.version:
@@ -128,7 +134,7 @@ class PublishingLoad(SystemLoad):
                 raise Violated(f"node {node}: group 0 keeps {model.spec.name!r}, which nobody can read")
 
     def _check_shard(self, node: NodeId, machine: ShardMachine, steps: int, course: object) -> None:
-        """Readers have checked the digests."""
+        """Skip the final check, because the readers have already verified the digests."""
 
     def close(self) -> None:
         super().close()
@@ -138,7 +144,9 @@ class PublishingLoad(SystemLoad):
 
 class SimulatedClient(SimulatedProcess[PublishingLoad]):
     async def await_turn(self) -> None:
-        """Before a version is published. None comes after the goal: replicas are compared when nothing moves."""
+        """Wait before publishing a version. Block once the goal is reached, so that the replicas can be compared at
+        rest.
+        """
         await self.pause(PAUSE_MS)
         while self.load.at_goal:
             await self.pause(AGAIN_MS)
@@ -239,6 +247,6 @@ class Reader(SimulatedClient):
 
 
 def run_publishing_seed(seed: int) -> Report:
-    """Bootstrap, train, publish and follow under faults."""
+    """Bootstrap a cluster, then train, publish and read under faults."""
     case = draw_system_case(seed)
     return run_load(case, PublishingLoad(seed=seed, load_ms=case.options.load_ms))

@@ -1,8 +1,8 @@
-"""Versions in parts, from processes that go back at different moments, on a simulated cluster under all faults.
+"""Simulates rollbacks when several processes each publish one part of every version.
 
-One of them decides to go back. The others hear of it later, and until then go on from what is gone. Owns these
-decisions. It checks that all parts of each version that a reader gets follow the same ones (P1 whole-versions); what
-holds for every version, `publishing` checks. Must not know: how versions are sent or read.
+One process decides to roll back. The other processes learn of it later, and until then they publish from the abandoned
+version. The check is that all parts of a version that a reader gets have seen the same rollbacks (P1 whole-versions).
+The general checks are in `publishing.py`.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from paramserver.worker.publish.subscriber import Weights
 
 PARTS = 2
 DEAF_PERCENT = 60
-"""How often a process publishes without having asked whether to go back."""
+"""The percentage of versions that a process publishes without first checking for a rollback."""
 
 
 class PartsLoad(PublishingLoad):
     def __init__(self, *, seed: int, load_ms: int) -> None:
         super().__init__(seed=seed, load_ms=load_ms)
         self.decisions: list[int] = []
-        """Versions to go back to, in this order."""
+        """The target version of each rollback, in order."""
         self.parts: list[_Part] = []
 
     def publishers(self) -> Sequence[SimulatedClient]:
@@ -50,7 +50,7 @@ class PartsLoad(PublishingLoad):
         return self.parts
 
     def check_decided(self, model: ModelRecord, went_on: bool) -> None:
-        """It is a list of parts: readers see what is in them."""
+        """Skip this check, because the version is only a list of parts. The readers check their contents."""
 
     def check_read(self, weights: Weights) -> None:
         found = {tuple(weights[f"made{part}"].tolist()) for part in range(PARTS)}
@@ -60,14 +60,14 @@ class PartsLoad(PublishingLoad):
 
 
 class _Part(SimulatedClient):
-    """The process of one part, which computes the same again after it died."""
+    """The process that publishes one part. After a restart it recomputes the same weights."""
 
     def __init__(self, load: PartsLoad, number: int) -> None:
         super().__init__(load, f"publisher {number}")
         self._parts_load = load
         self._number = number
         self.followed = 0
-        """How many decisions."""
+        """The number of rollback decisions that this process has followed."""
         self._version = 0
 
     async def work(self, to: PublishingContext) -> None:
@@ -113,7 +113,10 @@ class _Part(SimulatedClient):
             counts["versions published"] += 1
 
     async def _go_back(self, publishing: PartPublishing, *, again: bool = False) -> None:
-        """As was decided since. `again`: another process did so, perhaps for the same decision."""
+        """Roll back to the latest decided version, if this process has not done so yet.
+
+        `again` forces the rollback. It is used after another process has rolled back, possibly for the same decision.
+        """
         load, counts = self._parts_load, self.load.cluster.counts
         while load.decisions and (again or self.followed < len(load.decisions)):
             number, to = len(load.decisions), load.decisions[-1]
@@ -131,6 +134,6 @@ class _Part(SimulatedClient):
 
 
 def run_parts_seed(seed: int) -> Report:
-    """Bootstrap, train, publish in parts and follow under faults."""
+    """Bootstrap a cluster, then train, publish in parts and read under faults."""
     case = draw_system_case(seed)
     return run_load(case, PartsLoad(seed=seed, load_ms=case.options.load_ms))

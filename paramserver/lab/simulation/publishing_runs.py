@@ -1,7 +1,7 @@
-"""Versions in parts from a trainer whose processes all die together, on a simulated cluster under all faults.
+"""Simulates a trainer whose processes each publish one part of every version, and all crash together.
 
 Each run of the trainer computes different weights, and its processes start at different moments. The check is that all
-parts of a version that a reader gets come from one run (P1 whole-versions). Must not know: how versions are sent.
+parts of a version that a reader gets come from one run (P1 whole-versions).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class RunsLoad(PublishingLoad):
         return [_Part(self, at) for at in range(PARTS)]
 
     def check_decided(self, model: ModelRecord, went_on: bool) -> None:
-        """The version is a list of parts, whose contents readers check."""
+        """Skip this check, because the version is only a list of parts. The readers check their contents."""
 
     def check_read(self, weights: Weights) -> None:
         made = [weights[f"made{part}"][:2].tolist() for part in range(PARTS)]

@@ -1,9 +1,11 @@
-"""Linearizable and bounded reads of a simulated worker, at any replica, during its training.
+"""Sends linearizable and bounded-staleness reads to random replicas while a simulated worker trains.
 
-It checks that a linearizable read holds every step that any rank had finished when the read began, and a bounded read
-every step finished that long before, whichever replica serves it and whatever happened to it; and that the bits are
-those of the reference run, in every codec. Some reads ask only for newer versions; the answer that there is none must
-be just as new. A refusal is no violation: without a quorum it is what we promise. Must not know: ranks, leaders.
+A linearizable read must include every step that any rank had finished when the read began. A read bounded by 100 ms
+must include every step that had finished 100 ms earlier. The values must be bit-identical to the reference run in every
+codec.
+
+Some reads ask only for a newer version, and a "nothing newer" response must be equally fresh. A rejected read is
+normally not a violation, because a replica without a quorum must reject reads.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ PAUSE_MS = (10, 150)
 BOUNDS_MS = (10, 100, 500, 3000)
 TIMEOUT_S = 2.0
 NEVER = frozenset({Reason.INVALID, Reason.GONE, Reason.STALE_EPOCH, Reason.WRONG_CLUSTER})
-"""Refusals that no such read may meet."""
+"""The rejection reasons that these reads must never get."""
 
 
 class Reader:
@@ -114,7 +116,7 @@ class Reader:
             return
         training = self._course.training
         if not training.known(frame.version):
-            return  # other blocks are not as far yet
+            return  # Other blocks have not reached this version, so the reference cannot compute it yet.
         place = training.layout.block_slice(frame.block)
         expected = rounded(Codec(request.codec), training.at(frame.version)[place])
         came = decode(frame.codec, frame.payload, expected.size)

@@ -1,7 +1,7 @@
-"""The whole system under faults while ranks train with parameter groups, clipping, tracked state and gathers.
+"""Simulates the complete system while ranks train with parameter groups, clipping, tracked state and gathers.
 
-`recipe_worker.py` is the training script, and `recipe_reference.py` checks every update. This module draws the model
-and checks what involves several ranks or replicas: the results of gathers, and the replicas' copies of rank values.
+`recipe_worker.py` is the training script, and `recipe_reference.py` checks every update. This module generates the
+model. It also checks that all replicas hold the same rank values, which are the gathered values and the tracked state.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ class RecipeLoad(SystemLoad):
         self._random = source
         self._visited = False
         self._values: dict[tuple[GroupId, int], list[bytes]] = {}
-        """By group and log index: the digests of the rank values on the first replica that applied the entry."""
+        """The digests of the rank values after each (group, log index), from the first replica that applied the entry.
+        """
 
     def _new_worker(self, rank: int) -> RecipeWorker:
         return RecipeWorker(self, rank, self._script)
@@ -104,8 +105,11 @@ class RecipeLoad(SystemLoad):
         vars(machine).update(apply=checked_apply, _update=checked_update, restore=counted_restore)
 
     def _ambush(self, worker: RecipeWorker) -> None:
-        """A rank is about to release a step. Sometimes kill one data group's leader before the release arrives, and
-        then the rank, after the other groups have applied the step."""
+        """Occasionally inject a fault when a rank is about to release a step, which lets the servers apply its sums.
+
+        One data group's leader is killed before the release arrives. The rank is usually killed too, after the other
+        groups have applied the step.
+        """
         cluster, source = self.cluster, self._random
         leader = cluster.leader_of(source.choice(cluster.groups[1:]).group)
         if leader is None or source.random() > AMBUSH_PROBABILITY:
@@ -135,5 +139,5 @@ class RecipeLoad(SystemLoad):
 
 
 def run_recipe_case(case: Case) -> Report:
-    """The same case gives the same report, trace hash included."""
+    """Run the recipe workload. The same case always gives the same report and trace hash."""
     return run_load(case, RecipeLoad(seed=case.seed, load_ms=case.options.load_ms))

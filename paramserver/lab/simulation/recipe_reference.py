@@ -1,9 +1,10 @@
-"""The reference run for a model with parameter groups, in plain NumPy.
+"""Computes the expected weights of a model with parameter groups, in plain NumPy.
 
-A rank may compute another gradient after a restart, so the result is not a function of the seed. Workers therefore
-report each attempt at a step. When a block is first updated on any replica, the reference computes the same update from
-the attempts that belong to the update's view. It shares only the layout and the optimizers' `textbook` forms with the
-servers.
+A rank may compute a different gradient after a restart, so the result does not depend on the seed alone. Workers
+therefore report each attempt at a step. When any replica first updates a block, the reference computes the same update.
+It selects the attempts using the update's view, which records the lease that held each rank.
+
+The reference shares only the layout and the optimizers' `textbook` methods with the servers.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from paramserver.wire.protos import RankView
 
 @dataclass(slots=True)
 class Attempt:
-    """What a rank began to send for a step, under `lease_epoch` and any later one.
+    """One attempt by a rank to send a step. It is valid under `lease_epoch` and any later lease.
 
-    `values` holds the gradient and then the buffers; it is None if the rank skips the step. `absent` holds the
+    `values` holds the gradient followed by the buffers, or is None if the rank skips the step. `absent` holds the
     positions of the tensors without a value.
     """
 
@@ -48,19 +49,19 @@ class Recipe(Training):
         super().__init__(seed, spec, codecs)
         self.views: dict[int, RankView] = {}
         self.attempts: defaultdict[tuple[int, int], list[Attempt]] = defaultdict(list)
-        """By rank and step, oldest first."""
+        """The attempts for each (rank, step), oldest first."""
         self.norms: dict[int, float] = {}
-        """By step: the norm that a rank must report."""
+        """The gradient norm that the ranks must report for each step."""
         self.counts: Counter[str] = Counter()
         self.other_squares: Callable[[int, Sequence[int]], list[float]] = lambda _step, _ranks: []
-        """The squared norms of what the ranks push in a step besides dense blocks."""
+        """Returns the squared norms of a step's gradients outside the dense blocks, such as table rows."""
         self.tracked = ""
         """The names of the tracked objects, for the plan."""
         self._clips = clips
         self._updates: defaultdict[int, dict[int, list[Attempt]]] = defaultdict(dict)
-        """By step and block: the attempts that were summed."""
+        """The attempts that were summed, by step and block."""
         self._parts: dict[tuple[int, int], tuple[int, State]] = {}
-        """By block and tensor: the number of updates, and the optimizer's state."""
+        """The number of updates and the optimizer state for each (block, tensor)."""
 
     def plan(self, step: int) -> StepPlan:
         source = stream(self._seed, f"plan {step}")
@@ -76,11 +77,11 @@ class Recipe(Training):
         return not version or self.updated(version - 1) == self.layout.blocks
 
     def updated(self, step: int) -> int:
-        """How many blocks have had the step on some replica."""
+        """Return the number of blocks for which some replica has applied the step."""
         return len(self._updates[step])
 
     def seen(self, rank: int, version: int) -> Array:
-        """Codecs never round buffers."""
+        """Return the weights as the rank receives them. Its codec rounds the parameters but not the buffers."""
         trained = self.layout.trained_elements
         return np.concatenate((super().seen(rank, version)[:trained], self.at(version)[trained:]))
 
@@ -98,7 +99,7 @@ class Recipe(Training):
             raise Violated(f"{what}: the weights differ from the reference run's")
 
     def decisions(self, command: UpdateBlock) -> tuple[bool, float]:
-        """For the update of a part of the tables: whether it is skipped, and by which factor it is clipped."""
+        """Return whether an update of table rows is skipped, and its clipping factor."""
         step, limit = command.step, self.plan(command.step).max_grad_norm
         attempts = self._summed(step, self.views[command.view])
         self._decide_norm(step, attempts)
@@ -110,12 +111,12 @@ class Recipe(Training):
         return skipped, max(1.0, (self.norms[step] + 1e-6) / limit) if limit else 1.0
 
     def _decide_norm(self, step: int, attempts: dict[int, Attempt]) -> None:
-        """The first update of a step decides it."""
+        """Compute the step's gradient norm, unless an earlier update of the step has already fixed it."""
         if step not in self.norms:
             self.norms[step] = self._norm(step, attempts) if self._clips else NO_NORM
 
     def _summed(self, step: int, view: RankView) -> dict[int, Attempt]:
-        """By rank: the last attempt that began under the view's lease or an earlier one."""
+        """Return each rank's last attempt that began under its lease in `view` or an earlier lease."""
         found = {}
         for rank, epoch in enumerate(view.lease_epochs):
             if epoch:
@@ -159,7 +160,7 @@ class Recipe(Training):
                 continue
             place, group = self._place(block, position), plan.groups[self.spec.tensors[position].group]
             count, state = self._parts.get((block, position), (0, group.first_state(place.stop - place.start)))
-            if isinstance(group, Adam):  # as in PyTorch, the powers are those of the current betas
+            if isinstance(group, Adam):  # As in PyTorch, bias correction uses powers of the current betas.
                 state = state[0], (_power(group.beta1, count), _power(group.beta2, count))
             mean = total[place] / np.float32(len(attempts) * factor)
             weights[place], state = group.textbook(weights[place], mean, state, group.learning_rate)
@@ -170,7 +171,7 @@ class Recipe(Training):
         return slice(max(one.start, other.start), min(one.stop, other.stop))
 
     def _total(self, attempts: dict[int, Attempt]) -> Array:
-        """The sum before the log's codec rounds it."""
+        """Return the sum of the gradients before the log's codec rounds it."""
         push = self.codecs.push
         total = tree_sum([rounded(push[rank], one.values) for rank, one in attempts.items() if one.values is not None])
         if total is None:
@@ -178,7 +179,10 @@ class Recipe(Training):
         return total
 
     def _norm(self, step: int, attempts: dict[int, Attempt]) -> float:
-        """Squares in float32, sums without rounding. The servers add in float32 only in blocks above 4 KiB."""
+        """Return the norm of the mean gradient, with float32 squares and exact sums.
+
+        This matches the servers, which add in float32 only for blocks larger than 4 KiB.
+        """
         if _skips(attempts):
             return SKIPPED
         squares = np.square(self._total(attempts))
@@ -192,13 +196,13 @@ def _skips(attempts: dict[int, Attempt]) -> bool:
 
 
 def _varied(group: OptimizerSpec, source: random.Random) -> OptimizerSpec:
-    """Every hyperparameter that is a number, scaled by a factor of its own."""
+    """Return the group with each numeric hyperparameter scaled by its own random factor."""
     numbers = group.numbers().items()
     return group.of({name: one if isinstance(one, bool) else one * source.uniform(0.5, 1) for name, one in numbers})
 
 
 def _power(base: float, exponent: int) -> float:
-    """The product of base ** (2 ** n) over the exponent's bits, from the lowest."""
+    """Return `base ** exponent` by repeated squaring, multiplying from the lowest bit of the exponent."""
     squares = [base]
     while len(squares) < exponent.bit_length():
         squares.append(squares[-1] * squares[-1])

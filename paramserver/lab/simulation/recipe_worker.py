@@ -1,8 +1,8 @@
 """A simulated training script that drives the real `Engine` as the PyTorch adapter does.
 
-Per step it stores its state, may send a gradient early and withdraw it, gathers, submits, and gathers again. Each
-attempt at a step has another gradient. Besides the simulator's faults, the worker is killed at the points of a step
-where a restart is hardest.
+In each step the script stores its tracked state, gathers values from all ranks, submits its gradient, and gathers
+again. It may also send the gradient early and then withdraw it. Each attempt at a step uses a different gradient. In
+addition to the simulator's faults, the worker is killed at the points in a step where recovery is hardest.
 """
 
 from __future__ import annotations
@@ -43,23 +43,23 @@ KEY = "tracked"
 
 @dataclass(slots=True)
 class Script:
-    """What the ranks of a run share, and what the checks remember across their restarts."""
+    """The settings shared by all ranks, and the records that the checks keep across restarts."""
 
     recipe: Recipe
     tracks: bool
     releasing: Callable[[RecipeWorker], None]
-    """Called when a rank has decided to release a step."""
+    """Called when a rank is about to release a step, which lets the servers apply it."""
     stored: dict[int, int] = field(default_factory=dict)
-    """By rank: the highest step whose record was acknowledged."""
+    """For each rank, the highest step whose tracked state was acknowledged."""
     resumed: set[tuple[int, int]] = field(default_factory=set)
-    """The ranks that were restarted, each with the step at which it resumed."""
+    """The (rank, step) pairs at which a rank started or resumed training."""
     disputed: set[int] = field(default_factory=set)
     """The steps for which a rank has sent a wrong plan."""
     offered: defaultdict[tuple[int, str], set[tuple[int, bytes]]] = field(default_factory=lambda: defaultdict(set))
     gathered: dict[tuple[int, str], dict[int, bytes]] = field(default_factory=dict)
-    """By position and key: the ranks' values, and the first result that a rank received."""
+    """The first result of each gather, by (position, key). `offered` holds the values that the ranks sent."""
     resumed_early: set[tuple[int, int]] = field(default_factory=set)
-    """Those of `resumed` that sent that step early."""
+    """The pairs in `resumed` whose step the rank sent early."""
 
     def __post_init__(self) -> None:
         self.recipe.tracked = KEY if self.tracks else ""
@@ -74,7 +74,7 @@ class RecipeWorker(SimulatedWorker):
         self._fixed = script.recipe.spec.mode is Mode.FIXED
 
     def _read(self, *_: object) -> None:
-        """`Reader` does not support buffers, and the other kinds of run check reads."""
+        """Start no reader, because `Reader` does not support buffers. Other kinds of simulation check reads."""
 
     async def _train(self, engine: Engine, tensors: Tensors, course: Course) -> None:
         self._script.resumed.add((self.rank, engine.step))
@@ -114,7 +114,7 @@ class RecipeWorker(SimulatedWorker):
             await self._gather(engine, self.step, step)
 
     def _passed(self, engine: Engine, step: int) -> bool:
-        """Whether the step was completed while this rank was not in the view."""
+        """Return whether the step was completed while this rank was not a member."""
         return not self._fixed and engine.lease.step > step
 
     # --- tracked state (S17 tracked-state)
@@ -180,7 +180,7 @@ class RecipeWorker(SimulatedWorker):
     def _begin(
         self, engine: Engine, tensors: Tensors, step: int, plan: StepPlan, sent: Attempt, early: int | None
     ) -> StepControl:
-        """`early`: how many blocks are sent with a hold; None for a step that is submitted at once."""
+        """Start a step. `early` is the number of blocks to send before submitting, or None to submit immediately."""
         layout = engine.layout
         control = StepControl(layout, plan, hold=early is not None)
         control.leave_out(sent.absent)
@@ -199,7 +199,7 @@ class RecipeWorker(SimulatedWorker):
         return control
 
     def _count_local(self, local: LocalStep) -> None:
-        """Count the cases that a local update meets. `_train` checks its results."""
+        """Count the situations that occur in a local update. `_train` checks the results."""
         summed, applied = local.summed, local.applied
 
         def counted_sum(frame: BlockFrame) -> None:
@@ -220,7 +220,7 @@ class RecipeWorker(SimulatedWorker):
     # --- gathers (S18 gathers-are-final)
 
     async def _gather(self, engine: Engine, position: int, step: int) -> None:
-        """Gather for `step`, before it is submitted or after it is done, if the script does so there."""
+        """Run and check a gather before or after `step`. All ranks skip the same random half of these gathers."""
         script, name = self._script, (position, f"{step}/0/")
         if stream(self._system.cluster.seed, f"gather {step} {position > step}").random() < 0.5:
             return
@@ -244,7 +244,7 @@ class RecipeWorker(SimulatedWorker):
     # --- restarts
 
     def draw_absence_ms(self) -> int:
-        """In elastic training the longer absence outlasts the lease."""
+        """Return a random downtime. In elastic training, the longer choice exceeds the lease."""
         return self._random.choice((10, 100 if self._fixed else 1500))
 
     async def _maybe_die(self, probability: float, *, within_ms: int) -> None:
@@ -254,6 +254,6 @@ class RecipeWorker(SimulatedWorker):
             await asyncio.sleep(0.001)
 
     def _restart(self) -> None:
-        """Exit with an error and be started again, which also happens after the faults have ended."""
+        """Simulate exiting with an error and being restarted. Unlike a kill, this also happens after the faults end."""
         self.die()
         self.start()

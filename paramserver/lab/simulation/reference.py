@@ -1,8 +1,8 @@
-"""The same training without servers: plain numpy, one machine, one array.
+"""Computes the expected result of a simulated training run in plain NumPy, without servers.
 
-Owns what the result must be, bit by bit: gradients as a function of (weights, seed, rank, step), sums over ranks in the
-order of the specification's tree, what codecs round on the way, and each optimizer's `textbook` form. Shares no code
-with the server but the layout of blocks. Must not know: groups, faults, time.
+The servers' weights must be bit-identical to this reference run. A gradient is a function of (weights, seed, rank,
+step). The reference sums gradients in the same fixed tree order as the servers, applies the codecs' rounding, and calls
+each optimizer's `textbook` method. It shares the block layout with the servers, but not their arithmetic.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ Array: TypeAlias = npt.NDArray[np.float32]
 
 @dataclass(frozen=True, slots=True)
 class Codecs:
-    """By rank: in which each pushes, and in which it has weights come back."""
+    """Each rank's codec for pushed gradients and for received weights."""
 
     push: tuple[Codec, ...]
     weights: tuple[Codec, ...]
 
     def met(self, spec: ModelSpec) -> list[str]:
-        """What a run with these is for."""
+        """Return the names of the counters that record which codecs a run has covered."""
         return [
             f"sums logged in {spec.log_codec.name}",
             *(f"gradients in {codec.name}" for codec in self.push),
@@ -43,8 +43,10 @@ class Codecs:
 
 
 def rounded(codec: Codec, values: Array) -> Array:
-    """To the nearest number that the codec has, of two equally near ones to the even one; in fp64, where every step is
-    exact. Of values within its range."""
+    """Round to the codec's nearest value, with ties to even. The values must be within the codec's range.
+
+    The computation uses float64, in which every operation here is exact.
+    """
     if codec is Codec.FP32:
         return values
     digits, least = SCHEMES[codec].digits, SCHEMES[codec].least_exponent
@@ -54,8 +56,11 @@ def rounded(codec: Codec, values: Array) -> Array:
 
 
 def tree_sum(parts: Sequence[Array | None]) -> Array | None:
-    """Over ranks [0, n): left half plus right half, the left one as long as the largest power of two below n; who has
-    nothing to add is left out."""
+    """Sum the parts in a fixed binary tree, skipping parts that are None.
+
+    The left subtree's size is the largest power of two below the number of parts. For example, five parts are summed as
+    ((a + b) + (c + d)) + e.
+    """
     if len(parts) == 1:
         return parts[0]
     half = 1
@@ -69,19 +74,21 @@ def tree_sum(parts: Sequence[Array | None]) -> Array | None:
 
 @lru_cache(maxsize=64)
 def _percentages(seed: tuple[int, ...], count: int) -> tuple[int, ...]:
-    """Kept, because each block asks for them and a generator is slow to make."""
+    """Return `count` random percentages. They are cached because every block needs them and creating a generator is
+    slow.
+    """
     return tuple(np.random.default_rng(seed).integers(0, 100, count).tolist())
 
 
 class Training:
     def __init__(self, seed: int, spec: ModelSpec, codecs: Codecs | None = None) -> None:
-        """`codecs`: FP32 for all where they are left out."""
+        """`codecs` defaults to FP32 for all ranks."""
         self.spec = spec
         self.codecs = codecs or Codecs((Codec.FP32,) * spec.ranks, (Codec.FP32,) * spec.ranks)
         self.layout = Layout(spec)
         self.initial = self._noise(seed, 0, 0)
         self.rate_at: Callable[[int], float | None] = lambda _step: None
-        """The learning rate of a step where it was changed; asked once a step, when its result is."""
+        """Returns a step's changed learning rate, or None. Called once per step, when the step is first computed."""
         self._seed = seed
         self._weights: list[Array] = [self.initial]
         self._blocks = [
@@ -90,7 +97,7 @@ class Training:
         self._states = [[block.state for block in self._blocks]]
 
     def resumed(self, version: int) -> Self:
-        """The run that goes on from that version elsewhere, with rates of its own."""
+        """Return a new run that continues from `version` and has its own learning rate changes."""
         self.at(version)
         other = type(self)(self._seed, self.spec, self.codecs)
         other._weights = self._weights[: version + 1]
@@ -100,45 +107,45 @@ class Training:
         return other
 
     def at(self, version: int) -> Array:
-        """All weights after that many steps."""
+        """Return all weights after `version` steps."""
         while len(self._weights) <= version:
             self._step(len(self._weights) - 1)
         return self._weights[version]
 
     def state_at(self, version: int, block: int) -> State:
-        """What the optimizer remembers of a block after that many steps: its arrays, its numbers."""
+        """Return a block's optimizer state (arrays and scalars) after `version` steps."""
         self.at(version)
         return self._states[version][block]
 
     @property
     def computed(self) -> int:
-        """The newest version that anybody asked for."""
+        """The newest version computed so far."""
         return len(self._weights) - 1
 
     def seen(self, rank: int, version: int) -> Array:
-        """All weights of that version as they come to a rank."""
+        """Return the weights of `version` as the rank receives them, rounded by its codec."""
         return rounded(self.codecs.weights[rank], self.at(version))
 
     def _noise(self, *where: int) -> Array:
         return np.random.default_rng(where).standard_normal(self.layout.elements, dtype=np.float32)
 
     def kind(self, rank: int, step: int, block: int) -> PushKind:
-        """Now and then a rank skips a step, or leaves a block out."""
+        """Return what the rank pushes for a block. Occasionally a rank skips a step or omits a block."""
         draw = _percentages((self._seed, 7, rank, step), 1 + self.layout.blocks)
         if draw[0] < 2:
             return PushKind.SKIP
         return PushKind.EMPTY if draw[1 + block] < 10 else PushKind.GRADIENT
 
     def members(self, step: int, block: int) -> tuple[tuple[int, int], ...]:
-        """Who contributes to a step of a block, as (rank, weight), in the order in which they are summed."""
+        """Return the (rank, weight) of each contributor to a block's step, in summation order."""
         return tuple((rank, 1) for rank in range(self.spec.ranks))
 
     def known(self, version: int) -> bool:
-        """Whether that version of all blocks can be computed."""
+        """Return whether `version` can be computed for all blocks."""
         return True
 
     def gradient(self, rank: int, step: int, weights: Array) -> Array:
-        """A pure function of what a worker may depend on."""
+        """Return the rank's gradient, which depends only on the seed and the arguments."""
         target = self._noise(self._seed, 1, rank)
         noise = self._noise(self._seed, 2 + rank, step)
         return (weights - target) + np.float32(0.1) * noise
@@ -154,7 +161,7 @@ class Training:
         for block, state in enumerate(self._blocks):
             place = self.layout.block_slice(block)
             members = self.members(step, block)
-            # E8 excluded-members
+            # A member with weight 0 contributes nothing (E8 excluded-members).
             kinds = {rank: self.kind(rank, step, block) if weight else PushKind.EMPTY for rank, weight in members}
             if PushKind.SKIP in kinds.values():
                 continue
@@ -173,15 +180,15 @@ class Training:
 
 
 class Block:
-    """A block's optimizer, which remembers."""
+    """One block's optimizer and its state."""
 
     def __init__(self, optimizer: OptimizerSpec, weights: Array) -> None:
         self._optimizer = optimizer
         self.state: State = optimizer.first_state(weights.size)
-        """Replaced at each update, never written to."""
+        """Each update replaces the state instead of modifying it in place."""
 
     def update(self, weights: Array, gradient: Array, changed: float | None = None) -> Array:
-        """`changed`: another learning rate than the optimizer's own."""
+        """Return the updated weights. `changed` overrides the optimizer's learning rate."""
         rate = self._optimizer.learning_rate if changed is None else changed
         after, self.state = self._optimizer.textbook(weights, gradient, self.state, rate)
         return after

@@ -1,7 +1,7 @@
-"""A server of the simulated cluster: the product's parts (`server/assembly.py`) on a simulated disk, network and clock.
+"""Runs the real server components (`server/assembly.py`) on a simulated disk, network and clock.
 
-Owns one life of one node. Invariant: what a call or a group's listener sets in motion runs on this life's event loop.
-Must not know: workers, faults.
+A `SimulatedServer` lasts for one run of a node's process, and a restart creates a new instance. All work started by an
+RPC or a group listener runs on that instance's event loop.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class Watched(CatalogueMachine):
-    """Group 0's state machine. It reports each model after a command, on every replica."""
+    """The metadata group's state machine, extended to report every changed model to the simulation."""
 
     def __init__(self, data_groups: tuple[GroupId, ...], system: SystemLoad) -> None:
         super().__init__(data_groups)
@@ -48,7 +48,7 @@ class Watched(CatalogueMachine):
 
 
 class InLoop:
-    """A group's listener whose owner makes tasks: it hears of everything on the node's loop."""
+    """Wraps a group listener so that its callbacks run on the node's event loop and can create tasks."""
 
     def __init__(self, loop: VirtualLoop, owner: GroupListener) -> None:
         self._loop = loop
@@ -92,7 +92,7 @@ class InLoop:
 
 
 class SimulatedUnaryClient(UnaryClient):
-    """Unary calls to other nodes over simulated calls."""
+    """A client for unary calls to other nodes over the simulated network."""
 
     def __init__(self, caller: Caller, named: Callable[[], Metadata]) -> None:
         super().__init__(named=named)
@@ -116,7 +116,7 @@ class SimulatedUnaryClient(UnaryClient):
 
 
 class _Everybody:
-    """`hosting.Peers`: in the simulated network all know each other."""
+    """A mock of `hosting.Peers`. All simulated nodes can already reach each other."""
 
     async def admit(self, node: NodeId, address: str, uuid: bytes) -> None:
         return None
@@ -126,7 +126,7 @@ class _Everybody:
 
 
 class _Folder:
-    """`hosting.Folder`. What the disk holds is found by the simulated process itself."""
+    """A mock of `hosting.HostedDirectory`. The simulated node finds the replicas on its disk itself."""
 
     joined = True
     activated = True
@@ -139,7 +139,7 @@ class _Folder:
 
 
 class _Runtime:
-    """`NodeRuntime`, as far as servers use it: the simulated process keeps account of its replicas."""
+    """The part of `NodeRuntime` that servers use. It delegates to the simulated node, which tracks its replicas."""
 
     creations: Mapping[GroupId, Any] = {}
 
@@ -170,7 +170,7 @@ class _Runtime:
         self._host.delete_replica(group, replica, done)
 
     def avoid(self, nodes: Iterable[NodeId]) -> None:
-        """Who leads is left to elections and operators here."""
+        """Do nothing. In the simulation, only elections and the operator choose leaders."""
 
 
 async def _at_once(work: Callable[[], None]) -> None:
@@ -184,11 +184,11 @@ class SimulatedServer:
         self._host = system.cluster.nodes[node]
         self.life = self._host.life
         self.made: tuple[StateMachine, GroupListener] | None = None
-        """Of the replica that an order is making."""
+        """The state machine and listener of the replica that is being created."""
         host, scheduler = self._host, system.cluster.scheduler
 
         def later(delay_us: int, action: Callable[[], None]) -> None:
-            # A call of this life may be answered in the next one of its process: nothing of it goes on there.
+            # A response may arrive after the process has restarted. Drop it in that case.
             if host.life == self.life:
                 host.later(delay_us, "", action)
 
@@ -241,7 +241,7 @@ class SimulatedServer:
         self.service = Service(self.loop, self._parts.handlers(calls, calls))
 
     def begin(self) -> None:
-        """All replicas that the disk holds were added."""
+        """Start hosting. Called after all replicas on the disk were added."""
         with self.loop.running():
             self._parts.hosting.begin()
             directory = self._system.directories.get(self._node)
@@ -249,7 +249,7 @@ class SimulatedServer:
                 self.loop.create_task(self._parts.hosting.remember(directory), name="remember")
 
     def machine(self, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        """For the runtime: of a replica that an order makes, or that the disk holds."""
+        """Return the state machine and listener for a replica that is being created or recovered from disk."""
         if self.made is not None:
             return self.made
         replica = self._system.cluster.roster.hosted(self._node, group)
@@ -259,13 +259,13 @@ class SimulatedServer:
         return machine, self.in_loop(group, listener)
 
     def in_loop(self, group: GroupId, listener: GroupListener) -> InLoop:
-        """The listener of a new replica, whose state is compared from now on."""
+        """Wrap a new replica's listener, and start comparing the replica's state with its peers."""
         if group in self.shards:
             self._compare_states(group, self.shards[group])
         return InLoop(self.loop, listener)
 
     def _compare_states(self, group: GroupId, leader: ShardLeader) -> None:
-        """For as long as this replica is here."""
+        """Tick the replica's state comparison periodically, until the replica leaves this node."""
         if self.shards.get(group) is not leader:
             return
         with self.loop.running():
@@ -281,7 +281,7 @@ def uuid_of(node: NodeId) -> bytes:
 
 
 class _Handle:
-    """A group's handle, which is only there once the group was added."""
+    """A proxy for a group's handle, which does not exist until the group has been added."""
 
     def __init__(self, handles: Mapping[GroupId, Any], group: GroupId) -> None:
         self._handles = handles

@@ -1,9 +1,11 @@
-"""The whole system as the load of a simulated cluster: group 0 with its real leader, data groups, services, and real
-clients that create a model, initialize it, claim ranks, train, die and come back.
+"""Runs the complete parameter server as the workload of a simulated cluster.
 
-Owns the courses of the model's generations, and the final checks: every replica's state is the reference run's, bit by
-bit; group 0's replicas are equal; there is one model, and at most one session for each worker. Must not know: how
-faults are made.
+The metadata group (group 0), the data groups, the RPC services and the clients all run real code. Workers create and
+initialize a model, claim ranks, train, crash and restart. The final checks are:
+
+* Every data replica is bit-identical to the reference run (`reference.py`).
+* The metadata group's replicas are equal.
+* There is exactly one model, and at most one session per client.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ STEPS_AFTER = 4
 
 
 class SystemLoad:
-    """`paramserver.consensus.simulation.cluster.Application`."""
+    """The complete system, as a `paramserver.consensus.simulation.cluster.Application`."""
 
     fixed_steps: type[Training] = WholeSteps
     """The reference run of a model with fixed ranks."""
@@ -81,10 +83,18 @@ class SystemLoad:
         mode: Mode = Mode.FIXED,
         stall_s: float | None = None,
     ) -> None:
-        """`reshaped`: an operator moves replicas meanwhile; `changing`: somebody changes the learning rate;
-        `keeping`: and loads what was saved, and deletes the model; `cutting`: and takes cuts of everything. In
-        another `mode` workers come and go, and the others go on. With none of all that a client of another
-        cluster asks for models. `stall_s`: after this long without progress, a save takes the last complete step."""
+        """Create the workload for a seed.
+
+        If the mode is `FIXED` and no flag is set, a stale client of another cluster also sends requests.
+
+        Args:
+            reshaped: An operator moves replicas during training.
+            changing: A client changes the learning rate and saves the model.
+            keeping: That client also loads its checkpoints and deletes the model.
+            cutting: That client also takes cuts, which pin all models at one moment for a backup.
+            mode: In any mode except `FIXED`, training continues while workers join and leave.
+            stall_s: After this long without progress, a save uses the last complete step.
+        """
         self._stall_s = stall_s
         source = stream(seed, "training")
         spec = draw_spec(source)
@@ -101,23 +111,27 @@ class SystemLoad:
         self.directories: dict[NodeId, pb.Directory] = {}
         self._servers: dict[NodeId, SimulatedServer] = {}
         self._all_servers: list[SimulatedServer] = []
-        """Of all lives. Kept until the end of the run, so that interrupted tasks are not cleaned up before."""
+        """Every server instance so far. The references keep the garbage collector from finalizing interrupted tasks
+        during the run.
+        """
         self._workers: list[SimulatedWorker] = []
         self._reshaped = reshaped
         self._operator: SimulatedOperator | None = None
         self._changing = changing or keeping or cutting
         self._cutting = cutting
         self.highest_at_pin: dict[tuple[int, int], int] = {}
-        """By model and number of the pin: the highest version of any block anywhere when group 0 decided it."""
+        """For each (model, pin number), the highest block version on any replica when the metadata group created the
+        pin.
+        """
         self.comes_and_goes = keeping
         self._changer: SimulatedChanger | None = None
         self._visited = not (reshaped or self._changing or elastic)
         self._outsider: SimulatedOutsider | None = None
         self._pinned: set[tuple[int, int, int]] = set()
         self._courses: dict[int, Course] = {}
-        """Of every model there ever was, by id."""
+        """The expected results and the progress of every model so far, by model id."""
         self._files: dict[tuple[int, tuple[tuple[int, float], ...]], Training] = {}
-        """Files offered for loading: (step, rates) -> the run from which the file was saved."""
+        """Maps the (step, rates) of each checkpoint offered for loading to the reference run that it came from."""
         self._lines = Lines()
         self._healed = False
 
@@ -136,7 +150,7 @@ class SystemLoad:
         self.cluster.counts[f"contributions of {result.contributors.bit_count()} ranks"] += 1
 
     def _server(self, node: NodeId) -> SimulatedServer:
-        """Of its present life."""
+        """Return the node's server, creating a new instance if the node has restarted."""
         server = self._servers.get(node)
         if server is None or server.life != self.cluster.nodes[node].life:
             layout = {spec.group: spec.configuration for spec in self.cluster.groups}
@@ -145,7 +159,7 @@ class SystemLoad:
         return server
 
     def begin(self, cluster: Cluster) -> None:
-        # Back-offs draw from the module's own source.
+        # Seed the global generator that retry back-offs use.
         JITTER.seed(f"{self._seed}/jitter")
         self.cluster = cluster
         cluster.counts.update(self.training.codecs.met(self.training.spec))
@@ -186,7 +200,7 @@ class SystemLoad:
                     self.cluster.counts[name.replace("_", " ")] += leader.counters[name]
 
     def crash_clients(self, source: random.Random) -> None:
-        """Workers have deaths of their own."""
+        """Do nothing, because workers are killed on their own schedule."""
 
     def heal(self) -> None:
         self._healed = True
@@ -206,7 +220,7 @@ class SystemLoad:
 
     @property
     def _some_away(self) -> bool:
-        """Some nodes are healed later, and work that needs group 0 may have to wait for them."""
+        """Whether some nodes are not healed yet. Work that needs the metadata group may have to wait for them."""
         return len(self.cluster._whole) < len(self.cluster.nodes)
 
     def waits_for(self) -> str:
@@ -221,7 +235,7 @@ class SystemLoad:
         return ", ".join(waiting + self._underway())
 
     def _comes_or_goes(self) -> list[str]:
-        """What a load or a deletion leaves to be done."""
+        """Describe the unfinished work of model loads and deletions."""
         if not self.comes_and_goes:
             return []
         leader = self.cluster.leader_of(CATALOGUE_GROUP)
@@ -235,14 +249,14 @@ class SystemLoad:
         return waiting + [f"{name} to open the model again" for name in behind]
 
     def _pins(self) -> list[str]:
-        """Pins that have not ended. A client that crashed leaves its pin, which ends when its time is over."""
+        """Describe the pins that have not ended. A crashed client's pin lasts until it expires."""
         leader = self.cluster.leader_of(CATALOGUE_GROUP) if self._changing else None
         if leader is None or leader not in self._servers:
             return []
         return [f"{model.pinned} to end" for model in self._servers[leader].catalogue.models.values() if model.pinned]
 
     def _underway(self) -> list[str]:
-        """The operator's requests that are not carried out yet. Ignored while some nodes are away."""
+        """Describe the operator's unfinished requests. They are ignored until all nodes are healed."""
         if self._operator is None or self._some_away:
             return []
         if not self._operator.idle:
@@ -264,14 +278,16 @@ class SystemLoad:
         return moves
 
     def _is_kept_out(self, move: Move) -> bool:
-        """A damaged disk takes no new replica, nor runs the one made on it: the move waits until somebody
-        cancels it or replaces the node, which nobody does here."""
+        """Return whether the move is blocked because the target node's disk is corrupt.
+
+        Such a move waits until an operator cancels it or replaces the node. The simulation does not wait for either.
+        """
         host = self.cluster.nodes[move.to_node]
         away = bool(host.damaged) and move.group not in host.handles
         return not move.cancelled and (away or host.beyond_repair(move.group))
 
     def _was_told_to_stay(self, node: NodeId) -> bool:
-        """A move of its replicas was cancelled: it keeps them until somebody asks again."""
+        """Return whether the node keeps replicas because the operator cancelled their move."""
         roster = self.cluster.roster
         cancelled = self.cluster.counts["wish to cancel granted"] > 0
         return cancelled and any(node in roster.nodes_of(group) for group in roster.groups)
@@ -327,7 +343,7 @@ class SystemLoad:
                     )
 
     def close(self) -> None:
-        """The run is over and judged."""
+        """Close all event loops after the run has been checked."""
         for worker in self._workers:
             worker.close()
         if self._operator is not None:
@@ -340,11 +356,11 @@ class SystemLoad:
             server.loop.close()
 
     def _highest(self, model: int) -> int:
-        """Version of any block on any node that runs."""
+        """Return the highest version of any of the model's blocks on any server."""
         machines = [leader._machine for server in self._servers.values() for leader in server.shards.values()]
         return max((one.shards[model].highest_version for one in machines if model in one.shards), default=0)
 
-    # --- for its parts -----------------------------------------------------------------------------------------------
+    # --- callbacks for simulated servers and clients ---
 
     def zone_of(self, node: NodeId) -> str:
         return ""
@@ -361,7 +377,9 @@ class SystemLoad:
         return self._courses[model]
 
     def offered(self, step: int, rates: tuple[tuple[int, float], ...], training: Training) -> bool:
-        """A file of that version of that run is about to be loaded; False if it could be taken for another one."""
+        """Register a checkpoint that is about to be loaded. Return False if another run has a checkpoint with the same
+        step and rates.
+        """
         return self._files.setdefault((step, rates), training) is training
 
     def decided(self, model: ModelRecord) -> None:
@@ -404,7 +422,9 @@ class SystemLoad:
 
 
 def lay_out(nodes: Sequence[NodeId]) -> tuple[GroupSpec, ...]:
-    """As the bootstrap does: group 0 on the first nodes, a data group a node on three neighbours."""
+    """Place groups as the bootstrap does: the metadata group on the first five nodes, and one data group per node on
+    three consecutive nodes.
+    """
     homes = [tuple(nodes[:5])]
     homes += [tuple(nodes[(place + i) % len(nodes)] for i in range(min(3, len(nodes)))) for place in range(len(nodes))]
     return tuple(
@@ -414,7 +434,7 @@ def lay_out(nodes: Sequence[NodeId]) -> tuple[GroupSpec, ...]:
 
 
 def draw_system_case(seed: int, *, nodes: int | None = None) -> Case:
-    """The swarm of settings of a seed, for the whole system. Groups follow from the nodes."""
+    """Return the seed's case for the complete system, with one data group per node."""
     source = stream(seed, "system case")
     count = nodes or source.choice((1, 2, 3, 3, 3, 4))
     options = replace(draw_options(source, seed), load_ms=source.choice((3000, 5000)), heal_ms_max=30_000)
@@ -435,11 +455,10 @@ def run_system_case(
     cutting: bool = False,
     mode: Mode = Mode.FIXED,
 ) -> Report:
-    """The same case gives the same report, trace hash included. `reshaped`: one of the nodes begins with nothing, and
-    an operator moves replicas, drains and replaces nodes and hands leaderships over, through all faults. `changing`:
-    somebody changes the learning rate, through all the faults; `keeping`: and loads and deletes the model; `cutting`:
-    and takes cuts of everything.
-    In another `mode` workers come and go, and the others go on."""
+    """Run the complete system. The same case always gives the same report and trace hash.
+
+    `SystemLoad` describes the options. With `reshaped`, the last node starts without replicas.
+    """
     load = SystemLoad(
         seed=case.seed,
         load_ms=case.options.load_ms,
@@ -453,7 +472,7 @@ def run_system_case(
 
 
 def run_load(case: Case, load: SystemLoad, *, spare: bool = False) -> Report:
-    """`spare`: the last node begins with nothing."""
+    """Run a workload on the case's cluster. With `spare`, the last node starts without replicas."""
     cluster = Cluster(
         seed=case.seed,
         nodes=case.node_ids,
@@ -470,7 +489,7 @@ def run_load(case: Case, load: SystemLoad, *, spare: bool = False) -> Report:
 
 
 def draw_reshaped_case(seed: int, *, nodes: int | None = None) -> Case:
-    """The same, on nodes of which one begins with nothing: there are at least two."""
+    """Return a system case with at least two nodes, so that one node can start without replicas."""
     count = max(2, nodes or stream(seed, "reshaped").choice((3, 4, 4, 5)))
     return draw_system_case(seed, nodes=count)
 
@@ -482,22 +501,22 @@ def run_reshaped_seed(seed: int) -> Report:
 
 
 def run_changing_seed(seed: int) -> Report:
-    """Bootstrap and train under faults, while somebody changes the model."""
+    """Bootstrap and train under faults, while a client changes the learning rate and saves the model."""
     return run_system_case(draw_system_case(seed), changing=True)
 
 
 def run_cutting_seed(seed: int) -> Report:
-    """Bootstrap and train under faults, while somebody takes cuts of everything, and changes the learning rate."""
+    """Bootstrap and train under faults, while a client takes backup cuts and changes the learning rate."""
     return run_system_case(draw_system_case(seed), cutting=True)
 
 
 def run_keeping_seed(seed: int) -> Report:
-    """Bootstrap and train under faults, while somebody saves the model, loads it and deletes it."""
+    """Bootstrap and train under faults, while a client saves, loads and deletes the model."""
     return run_system_case(draw_system_case(seed), keeping=True)
 
 
 def run_elastic_seed(seed: int) -> Report:
-    """Bootstrap and train under faults, with workers that come and go."""
+    """Bootstrap and train under faults, while workers join and leave."""
     return run_system_case(draw_system_case(seed), mode=Mode.ELASTIC)
 
 

@@ -1,4 +1,4 @@
-"""Simulated clients of a model with tables: the existing training scripts with rows added, readers, and pins."""
+"""Simulated clients of a model with embedding tables. They extend the dense clients with row pushes and lookups."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def checked_lookup(
 
 
 class TableWorker(SimulatedWorker):
-    """Wraps the engine's calls, so that the script of the base class also looks up and pushes rows."""
+    """A worker that wraps the engine's methods so that the inherited training loop also looks up and pushes rows."""
 
     async def _train(self, engine: Engine, tensors: Tensors, course: Course) -> None:
         self._tables = cast("TableLoad", self._system).tables
@@ -94,14 +94,16 @@ class TableWorker(SimulatedWorker):
         return payloads
 
     async def _look_up(self, engine: Engine, version: int) -> None:
-        """A fixed rank can always read the version of its step, even if some parts are past it."""
+        """Look up rows at `version`. With fixed ranks this must succeed, even if some parts of the table are already
+        ahead.
+        """
         ahead = any(self._tables.version_of(part) > version for part in range(engine.model.parts))
         with contextlib.suppress(*([] if engine.model.spec.mode is Mode.FIXED else [Gone])):
             await checked_lookup(engine.rows, self._tables, self._random, PullTarget(version), self.name)
             self._system.cluster.counts["lookups of the version before"] += ahead
 
     async def _read_rows(self, engine: Engine, course: Course) -> None:
-        """As a reader without a rank."""
+        """Repeatedly look up the newest rows, as a reader without a rank would."""
         source, seen = stream(course.cluster.seed, f"lookups of {self.name}, life {self.life}"), 0
         while True:
             await asyncio.sleep(source.randrange(10, 200) / 1000)
@@ -121,8 +123,9 @@ class RecipeTableWorker(TableWorker, RecipeWorker):
 
 
 class TableChanger(SimulatedChanger):
-    """Instead of saving, it pins a version and looks up its rows after training has continued. The tables
-    may grow meanwhile."""
+    """A client that pins a version instead of saving it, and looks up its rows after training has continued. The tables
+    may grow meanwhile.
+    """
 
     async def _save(self, saver: Saver, model: Description) -> None:
         system, catalogue = cast("TableLoad", self._system), saver._catalogue

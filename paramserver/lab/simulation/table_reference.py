@@ -1,7 +1,7 @@
-"""A table without servers: a dictionary of rows, updated one key at a time.
+"""A reference implementation of an embedding table: a dictionary of rows, updated one key at a time.
 
-It shares only the hash, the initial values and the optimizers' NumPy definition with the product. It counts occurrences
-exactly, which agrees with the servers' admission filter for a few hundred keys.
+It shares only the hash, the initial values and the optimizers' NumPy definition with the servers. It counts key
+occurrences exactly. The servers' admission filter is approximate, but gives the same result for a few hundred keys.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ Given: TypeAlias = tuple[Keys, Array] | None
 
 
 class ReferenceTable:
-    """The whole table, or only some `buckets`. It keeps every version."""
+    """A complete table, or only the given `buckets` of it. Every version is kept."""
 
     def __init__(self, spec: TableSpec, buckets: range | None = None) -> None:
         self.spec = spec
         self.buckets = range(spec.buckets) if buckets is None else buckets
         self.versions: list[dict[int, tuple[Array, int]]] = [{}]
-        """By hash: the stored row, and the number of the update that last changed it."""
+        """For each version, maps a key's hash to its row and the number of the update that last changed the row."""
         self.counts: Counter[str] = Counter()
         self._occurrences: Counter[int] = Counter()
         self._updates = 0
@@ -47,7 +47,10 @@ class ReferenceTable:
         return self.rows(hashed(keys), version).reshape(*keys.shape, self.spec.dim)
 
     def sums(self, by_rank: Sequence[Given]) -> dict[int, Array]:
-        """By hash, ascending: repeats are added in batch order, then the ranks over their tree."""
+        """Return the summed gradient of each hash, in ascending order of hashes.
+
+        A rank's repeated keys are added in batch order. The ranks' sums are then added with `tree_sum`.
+        """
         own: list[dict[int, Array]] = [{} for _ in by_rank]
         for sums, given in zip(own, by_rank, strict=True):
             for hash_, gradient in () if given is None else zip(hashed(given[0]).tolist(), given[1], strict=True):
@@ -57,7 +60,7 @@ class ReferenceTable:
         return {hash_: total for hash_, total in totals.items() if total is not None}
 
     def step(self, by_rank: Sequence[Given], divisor: float = 1.0, rate: float | None = None) -> None:
-        """Add a version. If no rank gives anything, the table does not change or age."""
+        """Add a version. If no rank pushes anything, the rows neither change nor get closer to expiry."""
         spec, step, rows = self.spec, self._updates, dict(self.versions[-1])
         if any(given is not None for given in by_rank):
             rule = rule_of(spec.optimizer, self._updates, divisor, rate)

@@ -1,7 +1,8 @@
-"""The reference run of a simulated model's tables: what each rank pushes, and what each part must contain.
+"""Computes the row gradients that each simulated rank pushes, and the rows that the servers must then hold.
 
-A rank's rows are a function of the seed, the step and the rows at that step. When a part first takes a step on any
-replica, the reference takes it too, with the ranks that the update names.
+A part is the share of the tables that one data group stores. A rank's gradients depend on the seed, the step and the
+rows at that step. When any replica first applies a step to a part, the reference applies it too, with the ranks that
+the update names.
 """
 
 from __future__ import annotations
@@ -25,11 +26,13 @@ from paramserver.server.shard.tables.shard import TableShard
 
 KEYS: Keys = np.array([*range(-60, 60), -(2**63), 2**63 - 1])
 HASHES = distinct(KEYS).hashes
-"""All keys that a run uses."""
+"""The hashes of all keys that a run uses."""
 
 
 def draw_tables(source: random.Random) -> tuple[TableSpec, ...]:
-    """A wide table, so that updates take several log entries, and a narrow one that filters keys and fills up."""
+    """Return two random tables. The wide table's updates span several log entries. The narrow table filters keys and
+    fills up.
+    """
     optimizers: list[RowOptimizer] = [sgd(0.1), adagrad(0.1), adam(0.01), rowwise_adagrad(0.1), ftrl(0.5, l1=0.01)]
     wide = TableSpec(
         source.choice((16, 48, 160)),
@@ -59,7 +62,7 @@ class TableRun:
         return len(self._parts[part][0].versions) - 1
 
     def given(self, rank: int, step: int) -> list[Given]:
-        """By table. Now and then a rank has no gradient for a table, or no keys."""
+        """Return the rank's gradients for each table. Occasionally a rank has no gradient or no keys for a table."""
         if (rank, step) not in self._given:
             source = np.random.default_rng((self._seed, 11, rank, step))
             self._given[rank, step] = [self._draw(source, position, step) for position in range(len(self.tables))]
@@ -74,7 +77,7 @@ class TableRun:
         return keys, rows + source.standard_normal(rows.shape, np.float32)
 
     def rows(self, position: int, hashes: Hashes, version: int) -> Array:
-        """Of ascending hashes, at a version that all their parts have."""
+        """Return the rows of table `position` for ascending `hashes`. Their parts must have reached `version`."""
         found = [np.empty((0, self.tables[position].dim), np.float32)]
         for part, references in sorted(enumerate(self._parts), key=lambda one: one[1][position].buckets.start):
             reference = references[position]
@@ -87,7 +90,7 @@ class TableRun:
         return np.concatenate(found)
 
     def squares(self, step: int, ranks: Sequence[int]) -> list[float]:
-        """The squared norm of each bucket of the mean gradient."""
+        """Return the squared norm of each bucket of the mean gradient."""
         squares = []
         for position, table in enumerate(self.tables):
             whole = ReferenceTable(table)
@@ -99,13 +102,13 @@ class TableRun:
         return squares
 
     def advance(self, part: int, ranks: Sequence[int], divisor: float, rates: Sequence[float | None]) -> None:
-        """The part's next step. A skipped step has no `ranks`."""
+        """Apply the part's next step. `ranks` is empty for a skipped step."""
         step = self.version_of(part)
         for position, (reference, rate) in enumerate(zip(self._parts[part], rates, strict=True)):
             reference.step([self.given(rank, step)[position] for rank in ranks], divisor, rate)
 
     def grow(self, part: int, max_rows: Sequence[int]) -> bool:
-        """Raise the limits of the part's next steps. Returns whether one rose after the first step."""
+        """Raise the part's row limits for future steps. Return True if a limit rose after the first step."""
         grew = False
         for reference, rows in zip(self._parts[part], max_rows, strict=True):
             if rows > reference.spec.max_rows:
@@ -113,7 +116,7 @@ class TableRun:
         return grew and self.version_of(part) > 0
 
     def check(self, shard: TableShard, who: str) -> None:
-        """A replica's stores hold exactly the rows of its part's version, and those of the version before."""
+        """Check that a replica holds exactly the expected rows for its current version and the previous version."""
         part, version = shard.info.create.part, shard.published[-1].version
         for position, (store, reference) in enumerate(zip(shard.stores, self._parts[part], strict=True)):
             what = f"{who}: part {part} of table {store.spec.name!r} at version {version}"

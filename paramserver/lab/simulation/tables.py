@@ -1,8 +1,8 @@
-"""The whole system under faults while ranks train a model with tables.
+"""Simulates the complete system under faults while ranks train a model with embedding tables.
 
-A seed adds tables to one of the other kinds of run: fixed ranks with changing rates and pins, moving replicas, elastic
-ranks, or the recipe with clipping, held steps and tracked state. Every replica's rows are compared with the reference
-run after each entry and each restored snapshot.
+Each seed adds tables to one of four other simulations: learning rate changes with pins, moving replicas, elastic
+training, or the training script of `recipe.py`. Every replica's rows are compared with the reference run after each log
+entry and each restored snapshot.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class TableLoad(SystemLoad):
                 self.cluster.counts["snapshots restored with rows"] += any(one.counters.rows for one in shard.stores)
 
         def checked_snapshot() -> Iterator[Payload]:
-            """Few snapshots are ever restored, so each one is restored into a spare machine."""
+            """Take a snapshot and also restore it into a spare machine, because a run restores few snapshots."""
             versions = [shard.published[-1].version for shard in shards()]
             return read_back(snapshot(), versions)
 
@@ -119,7 +119,7 @@ class TableLoad(SystemLoad):
         vars(machine).update(apply=checked_apply, restore=checked_restore, snapshot=checked_snapshot)
 
     def _follow(self, command: UpdateBlock, part: int) -> None:
-        """A replica has applied the update. If it is the first, the reference run takes the step too."""
+        """Apply an update to the reference run, if this replica is the first to apply it."""
         if command.step > self.tables.version_of(part):
             raise Violated(f"part {part} took step {command.step} before the step before")
         if command.step == self.tables.version_of(part):
@@ -132,13 +132,13 @@ class TableLoad(SystemLoad):
             self.cluster.counts["parts skipped" if skipped else "parts clipped" if factor > 1 else "parts updated"] += 1
 
     def _decisions(self, command: UpdateBlock, ranks: Sequence[int]) -> tuple[bool, float, float | None]:
-        """Whether the step is skipped, by which factor it is clipped, and the model's rate if it was changed."""
+        """Return whether the step is skipped, its clipping factor, and the learning rate if it was changed."""
         course = self.course(command.model)
         skipped = any(course.training.kind(rank, command.step, 0) is PushKind.SKIP for rank in ranks)
         return skipped, 1.0, course.rate_at(command.step)
 
     def _ambush_between_pieces(self, node: NodeId, group: GroupId) -> None:
-        """Sometimes the leader is killed before it has proposed all pieces of an update, and sometimes a rank too."""
+        """Occasionally kill the leader between the log entries (pieces) of one update. Sometimes kill a rank too."""
         cluster, source, host, server = self.cluster, self._ambushes, self.cluster.nodes[node], self._server(node)
         leader = server.shards[group]
         propose, delayed = leader.propose, list[Callable[[], None]]()
@@ -183,12 +183,12 @@ def variant_of(seed: int) -> str:
 
 
 def draw_tables_case(seed: int, *, nodes: int | None = None) -> Case:
-    """Replicas move only if there is a spare node."""
+    """Return the seed's case. The variant that moves replicas needs a spare node, so it gets at least two."""
     return draw_system_case(seed, nodes=max(2, nodes or 4) if variant_of(seed) == RESHAPED else nodes)
 
 
 def run_tables_case(case: Case) -> Report:
-    """The same case gives the same report, trace hash included."""
+    """Run the tables workload. The same case always gives the same report and trace hash."""
     variant, seed, load_ms = variant_of(case.seed), case.seed, case.options.load_ms
     if variant == RECIPE:
         return run_load(case, RecipeTableLoad(seed=seed, load_ms=load_ms))

@@ -36,13 +36,15 @@ from paramserver.worker.types.tensors import Tensors
 
 NODES = (3, 3, 3, 4, 5)
 PATIENCE_MS = ((20, 150), (100, 500), (300, 1500))
-"""How long a push stream may be silent. Each worker process picks a range, and draws from it for each wait."""
+"""The ranges for how long a push stream may be silent. Each worker process picks one range, and draws every timeout
+from it.
+"""
 SETUP_MS = 1500
 """The time that workers usually need to create and open the model. Most faults should come after it."""
 
 
 class ImpatientStream(SimulatedPushStream):
-    """Ends when no frame arrives in time, and counts the responses."""
+    """A push stream that fails when no frame arrives in time. It also counts the responses."""
 
     def __init__(self, call: Call, caller: Caller, patience_ms: tuple[int, int]) -> None:
         super().__init__(call)
@@ -82,8 +84,11 @@ class ImpatientWorker(SimulatedWorker):
     network = ImpatientNetwork
 
     def _check_weights(self, step: int, tensors: Tensors, course: Course) -> None:
-        """A replica with flipped memory sends wrong values until that is noticed. Here they are replaced by the right
-        ones; in a real cluster an alarm tells the operator."""
+        """Check the weights, after correcting any wrong values that came from a replica with a flipped bit.
+
+        Such a replica sends wrong values until the corruption is detected. In a real cluster, an alarm notifies the
+        operator.
+        """
         layout, right = course.training.layout, course.training.seen(self.rank, step)
         for group, blocks in course.blocks.items():
             for place in map(layout.block_slice, blocks):
@@ -164,7 +169,7 @@ class TrainingLoad(SystemLoad):
 
 
 def draw_case(seed: int, *, nodes: int | None = None) -> Case:
-    """The case of the system simulation, on enough nodes for a majority to outvote a wrong replica."""
+    """Return a system case with enough nodes for a majority to outvote a wrong replica."""
     source = stream(seed, "training case")
     count, delay_ms = source.choice(NODES), source.choice((0, SETUP_MS, SETUP_MS, SETUP_MS))
     case = draw_system_case(seed, nodes=nodes or count)
@@ -173,7 +178,7 @@ def draw_case(seed: int, *, nodes: int | None = None) -> Case:
 
 
 def run_case(case: Case, flips: Sequence[MemoryFlip] = ()) -> Report:
-    """The same case gives the same report, trace hash included."""
+    """Run the training workload. The same case always gives the same report and trace hash."""
     return run_load(case, TrainingLoad(seed=case.seed, load_ms=case.options.load_ms, flips=flips))
 
 
@@ -186,7 +191,9 @@ def run_seed(
     nodes: int | None = None,
     flips: Sequence[MemoryFlip] = (),
 ) -> Report:
-    """Run the case of a seed, with the given parts replaced. No seed draws `flips` of memory."""
+    """Run the seed's case, with any given arguments overriding its settings. Memory is corrupted only if `flips` is
+    given.
+    """
     case = draw_case(seed, nodes=nodes)
     plan = case.plan if plan is None else plan
     return run_case(

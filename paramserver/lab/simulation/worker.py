@@ -1,8 +1,8 @@
-"""A worker of the simulated cluster: the real client (discovery, session, group 0, streams, retries) in a training loop
-that may crash at any time and restart with its session.
+"""A simulated worker that runs the real client code in a training loop.
 
-Owns the lives of one rank's process. It checks that every version of the weights has the bits of the reference run,
-whichever replica served it. A `Reader` checks further reads meanwhile. Must not know: what servers do.
+The worker may crash at any time, and restarts with the same session. It checks that every version of the weights is
+bit-identical to the reference run (`reference.py`), whichever replica served it. A `Reader` checks additional reads in
+the background.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ T = TypeVar("T")
 
 THINK_MS = (0, 20)
 REST_S = 0.2
-"""How often one that rests looks whether there is more to do."""
+"""The interval at which a worker that has reached its goal checks for more work."""
 STEP_TIMEOUT_S = 10_000.0
-"""Longer than any run, which has a time limit of its own."""
+"""A timeout longer than any run. The run has its own time limit."""
 
 
 class SimulatedWorker:
@@ -59,11 +59,11 @@ class SimulatedWorker:
         self.rank = rank
         self.life = 0
         self.step = 0
-        """Steps that this rank has finished, as far as its present life knows."""
+        """The number of finished steps, as last seen by this worker."""
         self.training = False
-        """It holds its rank and trains."""
+        """Whether the worker holds its rank and is training."""
         self.model = 0
-        """Which one it trains: the id."""
+        """The id of the model that the worker trains."""
         self.name = f"rank {rank}"
         self._system = system
         self._random = stream(system.cluster.seed, self.name)
@@ -116,7 +116,7 @@ class SimulatedWorker:
         self._task.add_done_callback(self._ended)
 
     def stand_still(self, for_ms: int) -> None:
-        """The process is stopped for so long, and goes on."""
+        """Pause the process for `for_ms`, as SIGSTOP does."""
         scheduler = self._system.cluster.scheduler
         self._still_until_us = scheduler.now_us + for_ms * MS
         self._system.cluster.counts["rank stood still"] += 1
@@ -127,7 +127,7 @@ class SimulatedWorker:
         self._system.cluster.trace.add(self.name, "is killed")
 
     def close(self) -> None:
-        """The simulation is over."""
+        """Close the worker's event loops at the end of the simulation."""
         self._closed = True
         for loop in self._loops:
             loop.close()
@@ -138,7 +138,7 @@ class SimulatedWorker:
         error = None if task.cancelled() else task.exception()
         raise Violated(f"{self.name} ended by itself: {error!r}") from error
 
-    # --- one life -----------------------------------------------------------------------------------------------------
+    # --- one run of the process ---
 
     async def _run(self, network: Network) -> None:
         system = self._system
@@ -204,7 +204,9 @@ class SimulatedWorker:
             await engine.close(release=False)
 
     def _replicas(self) -> ReplicaChooser | None:
-        """Some workers share a machine with a server."""
+        """Place some workers on the same machine as a server, and return their replica chooser. Return None for the
+        other workers.
+        """
         source = stream(self._system.cluster.seed, f"host of {self.name}")
         if source.random() > 0.3:
             return None
@@ -254,7 +256,7 @@ class SimulatedWorker:
 
 
 def draw_deaths(source: random.Random, ranks: int, duration_ms: int) -> list[tuple[int, int, int]]:
-    """(at_ms, rank, away_ms) of workers that are killed and come back with their session."""
+    """Return (at_ms, rank, away_ms) for each worker kill. A killed worker restarts with its session."""
     gap_ms = source.choice((300, 1000, 4000))
     deaths, at_ms = [], source.randrange(100, 2000)
     while at_ms < duration_ms:
@@ -264,5 +266,5 @@ def draw_deaths(source: random.Random, ranks: int, duration_ms: int) -> list[tup
 
 
 async def without_threads(function: Callable[[], T]) -> T:
-    """The simulated loop has no threads, and its clock stands still while code runs."""
+    """Call `function` directly. The simulated loop has no threads, and running code takes no virtual time."""
     return function()

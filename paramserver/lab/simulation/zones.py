@@ -23,11 +23,13 @@ GROUPS = 4
 OUTAGE_MS = 2500
 """Long enough for elections, and for the workers to find the new leaders."""
 CHANGES_MAX = 16
-"""The zone fails at one of the first so many changes of members. Both rebalances make more."""
+"""The zone fails at a random membership change, up to this number. Both growing and shrinking make more changes than
+this.
+"""
 
 
 class Rebalancer(SimulatedOperator):
-    """Repeats one request until it is settled, as `paramserver rebalance` does."""
+    """An operator that repeats the rebalance request until nothing is left to move, as `paramserver rebalance` does."""
 
     wanted = pb.Rebalance()
     settled = False
@@ -41,7 +43,9 @@ class Rebalancer(SimulatedOperator):
 
 
 class ZoneLoad(SystemLoad):
-    """`shrinks`: the cluster goes from six nodes to three, and otherwise from three to six."""
+    """A workload that shrinks the cluster from six nodes to three if `shrinks` is True, and otherwise grows it from
+    three to six.
+    """
 
     def __init__(self, seed: int, *, shrinks: bool) -> None:
         super().__init__(seed=seed, load_ms=1000, reshaped=True)
@@ -91,7 +95,7 @@ class ZoneLoad(SystemLoad):
         return sum(course.steps for course in self._courses.values())
 
     def _await_step(self, before: int, left_ms: int) -> None:
-        """The zone returns only once every group has a leader and another step is complete."""
+        """Restart the lost zone once every group has a leader and another step is complete."""
         stopped = [spec.group for spec in self.cluster.groups if self.cluster.leader_of(spec.group) is None]
         if not stopped and self._steps_done() > before:
             for node in self._lost:
@@ -128,7 +132,9 @@ class _UntilRebalanced(Cluster):
 
 
 def run_zone_seed(seed: int) -> Report:
-    """Even seeds grow the cluster, and odd seeds shrink it. Six consecutive seeds lose each zone in both cases."""
+    """Run one seed. Even seeds grow the cluster, and odd seeds shrink it. Six consecutive seeds cover every zone in
+    both directions.
+    """
     load = ZoneLoad(seed, shrinks=bool(seed % 2))
     first = layout(dict.fromkeys(NODES if seed % 2 else NODES[:3], ""), GROUPS)
     groups = [GroupSpec(group, one, {voter: voter for voter in one.voters}) for group, one in first.items()]
