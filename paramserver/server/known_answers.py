@@ -1,12 +1,10 @@
-"""Is this machine's arithmetic ours? Each thread that applies asks at start (S13 deterministic-arithmetic).
+"""Checks that this machine's arithmetic is bit-identical to the cluster's (S13 deterministic-arithmetic).
 
-Owns fixed inputs (ordinary, huge, subnormal, infinite) and what each optimizer and codec makes of them; what must come
-out stands with each of those. Nodes tell each other `known_answers()` and compare what both know, so a server may join
-those that lack an optimizer of its own; a model whose updates take it (`needed`) is not created until all
-have it. Must not know: nodes, threads.
+A known answer is the digest of what an optimizer, a codec or a sum computes from fixed inputs, which include ordinary,
+huge, subnormal and infinite numbers. Optimizers and codecs declare their own expected digests. The others are below.
 
-ArithmeticError (built in)
-└── ArithmeticDiffers    this thread flushes subnormals to zero, or a kernel gives other bits: it must not apply
+The apply thread and the sum thread each call `check_arithmetic` when they start. Nodes also send `known_answers()` to
+their peers, as part of `features.announcement`, and compare the digests that both have.
 """
 
 from __future__ import annotations
@@ -17,7 +15,6 @@ from functools import cache
 import numpy as np
 
 from paramserver.common.checksum import digest
-from paramserver.model.spec import RANKS_DEFAULT, ModelSpec
 from paramserver.numerics.codecs import SCHEMES, Values, decode, encode
 from paramserver.numerics.norms import norm_of
 from paramserver.numerics.optimizers import KINDS, OptimizerSpec, adagrad, adam, sgd
@@ -28,47 +25,17 @@ from paramserver.numerics.tables.keys import distinct
 from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
+from paramserver.server.features import ELASTIC, GROUPS, REVISED_TABLES, ROUNDS, SUMS, TABLES
 from paramserver.server.shard.tables.store.row_store import RowStore
 
-SUMS = "sums"
-ELASTIC = "elastic"
-PUBLISHED = "published"
-RESTORED = "restored"
-CUT = "cut"
-PARTS = "parts"
-DISCARD = "discard parts"
-UNFINISHED = "unfinished steps"
-LOCKS = "locks"
-STRIPES = "stripes"
-"""A server that has it also stages and returns sums."""
-MANY_RANKS = "more than 64 ranks"
-SHIFTED_TABLES = "shifted tables"
-ASYNCHRONOUS = ("asp", "ssp")
-SUMS_ANSWER = "b57621db716ba195e39e699a3d23002f"
-"""Of the sum over ranks (`paramserver/numerics/sum_tree.py`)."""
-ELASTIC_ANSWER = "a1bc093bcad791dc105338323ae62703"
-"""Of the same sum over those that are there."""
-KNOWN_COMMANDS = dict.fromkeys(
-    (PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES, *ASYNCHRONOUS),
-    "00000000000000000000000000000001",
-)
-"""These compute nothing: that a server says this tells that it knows the commands, and of `PARTS` what they do to the
-parts of one whole."""
-ROUNDS = "rounds"
-ROUNDS_ANSWER = "507e4e6225bbfd1fe75fdac2bf66ea61"
-"""Of the same sum with weights."""
-GROUPS = "parameter groups"
-GROUPS_ANSWER = "65888f1d489777df26a26ea9c4fb8a18"
-"""Of the norm that clipping uses. A server that has it also keeps buffers, gathered values and tracked state."""
-TABLES = "tables"
-TABLES_ANSWER = "ec28cac615af5a468f3d454a5f6add56"
-"""Of the hash, the initial values and every optimizer of tables."""
-REVISED_TABLES = "revised tables"
-REVISED_TABLES_ANSWER = "7fa69a7a10c5cc8f012ceec5fd4df361"
-"""Of an FTRL table after a `ReviseTables`, with a changing rate and steps without a gradient."""
-KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
-"""What servers knew before they told each other. Never add to it: what is new is asked of every server."""
-
+_EXPECTED = {
+    SUMS: "b57621db716ba195e39e699a3d23002f",
+    ELASTIC: "a1bc093bcad791dc105338323ae62703",
+    ROUNDS: "507e4e6225bbfd1fe75fdac2bf66ea61",
+    GROUPS: "65888f1d489777df26a26ea9c4fb8a18",  # the norm that clipping uses
+    TABLES: "ec28cac615af5a468f3d454a5f6add56",  # the key hash, the initial values and every row optimizer
+    REVISED_TABLES: "7fa69a7a10c5cc8f012ceec5fd4df361",  # FTRL with a changing rate and steps without a gradient
+}
 _TABLE_OPTIMIZERS: tuple[RowOptimizer, ...] = (
     sgd(0.1, weight_decay=0.01),
     adagrad(0.1),
@@ -109,7 +76,6 @@ def known_answers() -> dict[str, bytes]:
         answers[GROUPS] = digest([struct.pack("<2d", norm_of(_numbers(1)[::2].copy()), norm_of(_finite(2)))])
         answers[TABLES] = digest(map(_run_table, _TABLE_OPTIMIZERS))
         answers[REVISED_TABLES] = _run_table(_TABLE_OPTIMIZERS[-1], revised=True)
-    answers |= {name: bytes.fromhex(text) for name, text in KNOWN_COMMANDS.items()}
     for codec in SCHEMES:
         decoded = decode(codec, _SHORTS.tobytes(), _SHORTS.size)
         answers[codec.name.lower()] = digest([bytes(encode(codec, _numbers(1))), decoded.tobytes()])
@@ -117,28 +83,9 @@ def known_answers() -> dict[str, bytes]:
 
 
 def _expected() -> dict[str, bytes]:
-    texts = {kind: optimizer.known_answer for kind, optimizer in KINDS.items()} | {
-        SUMS: SUMS_ANSWER,
-        ELASTIC: ELASTIC_ANSWER,
-        ROUNDS: ROUNDS_ANSWER,
-        GROUPS: GROUPS_ANSWER,
-        TABLES: TABLES_ANSWER,
-        REVISED_TABLES: REVISED_TABLES_ANSWER,
-    }
-    texts |= KNOWN_COMMANDS | {codec.name.lower(): scheme.known_answer for codec, scheme in SCHEMES.items()}
+    texts = {kind: optimizer.known_answer for kind, optimizer in KINDS.items()} | _EXPECTED
+    texts |= {codec.name.lower(): scheme.known_answer for codec, scheme in SCHEMES.items()}
     return {name: bytes.fromhex(text) for name, text in texts.items()}
-
-
-def needed(spec: ModelSpec) -> list[str]:
-    """By name: what applying this model's updates takes, and not every server knows."""
-    names = (spec.optimizer.kind, spec.log_codec.name.lower(), spec.mode.name.lower())
-    return (
-        [name for name in names if name not in KNOWN_TO_ALL]
-        + [GROUPS] * bool(spec.param_groups)
-        + [TABLES] * bool(spec.tables)
-        + [MANY_RANKS] * (spec.ranks > RANKS_DEFAULT)
-        + [SHIFTED_TABLES] * any(table.shift for table in spec.tables)
-    )
 
 
 def _sum_digest(contributions: list[Values]) -> bytes:

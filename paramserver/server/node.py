@@ -45,18 +45,11 @@ from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
+from paramserver.server.features import GROUPS, LOCKS, REVISED_TABLES, STRIPES, announcement, needed
 from paramserver.server.graceful_stop import hand_over
 from paramserver.server.growth import met_existing_cluster
 from paramserver.server.idle_connections import IdleConnections
-from paramserver.server.known_answers import (
-    GROUPS,
-    LOCKS,
-    REVISED_TABLES,
-    STRIPES,
-    check_arithmetic,
-    known_answers,
-    needed,
-)
+from paramserver.server.known_answers import check_arithmetic, known_answers
 from paramserver.server.observe.contribution import Contribution
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
@@ -149,7 +142,7 @@ class Node:
             addresses={**config.members, config.node: config.address},
             open_channel=open_channel,
             options=transport_options,
-            known_answers=known_answers(),
+            known_answers=announcement(known_answers()),
             durability=config.durability,
             dial=config.dial,
             peer_listen=config.peer_bind,

@@ -55,7 +55,7 @@ from paramserver.server.catalogue.sessions import CommandResult, NotApplied, Ses
 from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord, NodeRecord, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.defaults import LEASE_MS
-from paramserver.server.known_answers import CUT, REVISED_TABLES
+from paramserver.server.features import CUT, REVISED_TABLES
 from paramserver.wire.protos import RankView
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 
 from paramserver.common.errors import Reason, Refusal, invalid
-from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import NodeId
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue import protos
@@ -20,7 +19,7 @@ from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import AccessToken, TokenRole
-from paramserver.server.known_answers import CUT, RESTORED
+from paramserver.server.features import CUT, RESTORED, nodes_without
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.tokens import without_certificates
@@ -63,8 +62,7 @@ class BackupService:
         return response
 
     def _check_known(self, what: str) -> None:
-        if nodes := self._leader.lacking(what):
-            lacking = listed((f"node {node}" for node in nodes), ", ")
+        if lacking := nodes_without(what, self._leader.lacking):
             raise Refusal(
                 Reason.CONFLICT,
                 f"an older version may be running on {lacking}: no current version has responded there since this "

@@ -13,7 +13,7 @@ from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.locks.barriers import Arrival, BarrierParties
 from paramserver.server.catalogue.locks.records import AcquireLock, RaiseLockToken
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.known_answers import LOCKS
+from paramserver.server.features import LOCKS, nodes_without
 from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.catalogue import _caller, _length
 from paramserver.server.security.clock import ClusterClock
@@ -105,8 +105,7 @@ class LocksService:
         microsecond, so they also exceed those of every earlier cluster (L3 rising-tokens). Raises `Refusal`."""
         _within("lock_token", floor, 0, NUMBER_MAX)
         self._leader.require_leadership()
-        if not self._machine.locks.last_token and (nodes := self._leader.lacking(LOCKS)):
-            lacking = listed((f"node {node}" for node in nodes), ", ")
+        if not self._machine.locks.last_token and (lacking := nodes_without(LOCKS, self._leader.lacking)):
             raise Refusal(
                 Reason.CONFLICT,
                 f"locks and barriers need support on every node, and {lacking} may run an older version: no current "

@@ -13,11 +13,10 @@ from functools import partial
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
-from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.model.spec import STEP_MAX
-from paramserver.server.known_answers import GROUPS
+from paramserver.server.features import GROUPS, nodes_without
 from paramserver.server.messages import read
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
@@ -98,7 +97,7 @@ class RankValuesService:
         await commit(leader, command)
 
     def _check_all_nodes_know(self) -> None:
-        if nodes := listed((f"node {node}" for node in self._lacking(GROUPS)), ", "):
+        if nodes := nodes_without(GROUPS, self._lacking):
             raise Refusal(
                 Reason.CONFLICT,
                 f"gather() and track() need a feature that {nodes} may lack: it runs an older version, or has not been "

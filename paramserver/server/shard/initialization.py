@@ -12,12 +12,11 @@ import numpy as np
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
-from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
 from paramserver.numerics.codecs import check_size, decode
 from paramserver.numerics.types import FLOAT
-from paramserver.server.known_answers import UNFINISHED
+from paramserver.server.features import UNFINISHED, nodes_without
 from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
 from paramserver.server.shard.open_sum import SumCommand
@@ -86,8 +85,7 @@ class Initialization:
             slots = self._shard.slots
             expected = f"0 to {slots}, with the optimizer's numbers beside part 0" if info.create.loaded else "0"
             raise invalid("part", expected, problem)
-        if frame.part == NEXT_WEIGHTS_PART and (lacking := self._lacking(UNFINISHED)):
-            nodes = listed((f"node {node}" for node in lacking), ", ")
+        if frame.part == NEXT_WEIGHTS_PART and (nodes := nodes_without(UNFINISHED, self._lacking)):
             raise Refusal(
                 Reason.CONFLICT,
                 f"the checkpoint contains an unfinished step, which {nodes} may be unable to load: it runs an older "

@@ -14,12 +14,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from paramserver.common.errors import Reason, Refusal, invalid
-from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import GroupId, NodeId, Payload, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, WorkerThreads
 from paramserver.numerics.codecs import Codec
-from paramserver.server.known_answers import STRIPES
+from paramserver.server.features import STRIPES, nodes_without
 from paramserver.server.shard.aggregation import SUM_THREAD, GradientAggregator, outlives_views, view_changed
 from paramserver.server.shard.async_pushes import aggregator_for
 from paramserver.server.shard.divergence import DivergenceMonitor
@@ -446,7 +445,7 @@ class ShardLeader:
         return True
 
     def _check_all_return_sums(self) -> None:
-        if nodes := listed((f"node {node}" for node in self.lacking(STRIPES)), ", "):
+        if nodes := nodes_without(STRIPES, self.lacking):
             raise Refusal(
                 Reason.CONFLICT,
                 f"local_update=True needs support on every node, and {nodes} may run an older version",

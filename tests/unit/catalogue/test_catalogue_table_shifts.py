@@ -5,7 +5,7 @@ import pytest
 import paramserver
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.server.catalogue.models.table_shifts import even_shifts, with_shifts
-from paramserver.server.known_answers import SHIFTED_TABLES, needed
+from paramserver.server.features import SHIFTED_TABLES, needed
 
 CRITEO = (1460, 583, 10131227, 2202608, 305, 24, 12517, 633, 3, 93145, 5683, 8351593, 3194, 27, 14992, 5461306, 10,
           5652, 2173, 4, 7046547, 18, 15, 286181, 105, 142572)  # fmt: skip

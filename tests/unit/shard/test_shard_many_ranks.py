@@ -9,7 +9,7 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import sgd
-from paramserver.server.known_answers import MANY_RANKS, needed
+from paramserver.server.features import MANY_RANKS, needed
 from paramserver.server.shard.commands import SetView, decode, encode
 from paramserver.server.shard.rank_values import NO_VALUES, AddGathered, ValuesRejected
 from paramserver.server.shard.releases import Releases

@@ -42,7 +42,7 @@ from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof
 from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId, ShardRecord
-from paramserver.server.known_answers import DISCARD, PARTS, REVISED_TABLES, SHIFTED_TABLES, STRIPES, needed
+from paramserver.server.features import DISCARD, PARTS, REVISED_TABLES, SHIFTED_TABLES, STRIPES, needed, nodes_without
 from paramserver.server.shard.commands import CheckpointOrigin, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
@@ -249,7 +249,7 @@ class Lifecycle:
             return spec
         wanted = grown(found.spec, limits_of(spec))
         if wanted != found.spec and not self._leader.answered(caller):
-            if lacking := listed((f"node {node}" for node in self._leader.lacking(REVISED_TABLES)), ", "):
+            if lacking := nodes_without(REVISED_TABLES, self._leader.lacking):
                 hint = f"upgrade or start {lacking} with this server's version to raise max_rows"
                 raise mismatch(found.spec, wanted, hint)
             await self._memory.check(wanted, found.shards, grows=True)

@@ -22,7 +22,7 @@ from paramserver.server.catalogue.rounds.readiness import RosterProgress, RoundR
 from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.sessions import CommandResult, SessionProof
 from paramserver.server.catalogue.state import Member, ModelId, ModelRecord, RoundRecord
-from paramserver.server.known_answers import GROUPS
+from paramserver.server.features import GROUPS
 from paramserver.server.shard.commands import HoldShard, SetView
 from paramserver.wire.block_runs import blocks_in, runs_of
 

@@ -1,0 +1,95 @@
+"""Names the features that a cluster may use only when every node supports them.
+
+During a rolling upgrade, old and new servers run together. A command that an old server cannot apply must not enter a
+log, so the code that would propose it first asks `nodes_without` whether any node lacks the feature.
+
+Nodes report their features when they connect (`announcement`), and the transport stores each peer's report. The
+transport also rejects a node that lacks a feature that is already in use. Each optimizer and codec is a feature too,
+under its own name. The names are sent to peers and stored on disk, so they must never change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from paramserver.common.listing import listed
+from paramserver.consensus.core.interface import NodeId
+from paramserver.model.spec import RANKS_DEFAULT, ModelSpec
+
+# Features that add arithmetic. `known_answers.py` computes a digest for each.
+
+SUMS = "sums"
+"""The sum of gradients over all ranks (`paramserver/numerics/sum_tree.py`)."""
+ELASTIC = "elastic"
+"""Elastic models, which sum over the ranks that are present."""
+ROUNDS = "rounds"
+"""Models that train in rounds, which use a weighted sum."""
+GROUPS = "parameter groups"
+"""Parameter groups, gradient clipping, buffers, gathered values and tracked state."""
+TABLES = "tables"
+"""Models with embedding tables."""
+REVISED_TABLES = "revised tables"
+"""The command `ReviseTables`, after which tables follow a changing learning rate and count steps without a gradient."""
+
+# Features that add only commands or fields.
+
+PUBLISHED = "published"
+"""Published weights."""
+RESTORED = "restored"
+"""Restoring a model's history of rounds and epochs from a backup."""
+CUT = "cut"
+"""Pinning many models at once for a backup, and publishing deltas."""
+PARTS = "parts"
+"""Rolling back the parts of a published version together, and retaining them with that version."""
+DISCARD = "discard parts"
+"""Discarding published parts that are newer than the newest complete version."""
+UNFINISHED = "unfinished steps"
+"""Loading a checkpoint that contains an unfinished step."""
+LOCKS = "locks"
+"""Locks and barriers."""
+STRIPES = "stripes"
+"""Striped models, staged sums, and returning sums to the workers."""
+MANY_RANKS = "more than 64 ranks"
+"""Models with more than 64 ranks."""
+SHIFTED_TABLES = "shifted tables"
+"""Tables that do not start in the model's first shard."""
+ASYNCHRONOUS = ("asp", "ssp")
+"""Models in the two asynchronous modes."""
+
+COMMAND_FEATURES = (
+    *(PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES),
+    *ASYNCHRONOUS,
+)
+KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
+"""The features that predate negotiation, so every server has them. Never add to this set."""
+
+
+def needed(spec: ModelSpec) -> list[str]:
+    """Return the features that a node needs to apply this model's updates, except those that every server has."""
+    names = (spec.optimizer.kind, spec.log_codec.name.lower(), spec.mode.name.lower())
+    return (
+        [name for name in names if name not in KNOWN_TO_ALL]
+        + [GROUPS] * bool(spec.param_groups)
+        + [TABLES] * bool(spec.tables)
+        + [MANY_RANKS] * (spec.ranks > RANKS_DEFAULT)
+        + [SHIFTED_TABLES] * any(table.shift for table in spec.tables)
+    )
+
+
+def nodes_without(feature: str, lacking: Callable[[str], Sequence[NodeId]]) -> str:
+    """Return the nodes that may lack `feature`, such as "node 2, node 3", or "" if every node has it.
+
+    `lacking` looks a feature up in the peers' stored reports (`Introductions.lacking`).
+    """
+    return listed((f"node {node}" for node in lacking(feature)), ", ")
+
+
+def announcement(digests: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Encode this server's features for its peers, given the `digests` of its arithmetic.
+
+    The peer protocol has no list of features. It has only the map `known_answers` from names to 16-byte digests.
+    Released servers treat each name in that map as a feature, and reject a peer whose digest for a name differs from
+    their own. A feature without arithmetic is therefore sent with a constant in place of a digest. That constant must
+    never change.
+    """
+    return {**digests, **dict.fromkeys(COMMAND_FEATURES, (1).to_bytes(16, "big"))}
