@@ -68,8 +68,8 @@ from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.security import expiry
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
-from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.proposer import SUM_THREAD
 from paramserver.server.shard.tables.alarms import full_tables
 from paramserver.server.start_errors import CannotStart, cannot_bind
 

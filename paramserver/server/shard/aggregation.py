@@ -13,9 +13,7 @@ and apply decides which counts. Must not know: leadership (`leader.py` drops and
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, Protocol
 
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.runtime.interface import Outcome, Refused
@@ -23,53 +21,30 @@ from paramserver.model.plan import decode_plan, disagreement
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM
-from paramserver.server.shard.encodings import EncodedBlock
 from paramserver.server.shard.gathers import PushPositions
 from paramserver.server.shard.kinds import sum_of
 from paramserver.server.shard.masks import mask_of
 from paramserver.server.shard.open_sum import HeaderlessSum, SumCommand, SumFailure
-from paramserver.server.shard.proposer import ShardProposer
+from paramserver.server.shard.proposer import SUM_THREAD, AggregatorHost
 from paramserver.server.shard.rank_values import order_of
 from paramserver.server.shard.releases import Releases
+from paramserver.server.shard.responses import PushResponder, view_changed
 from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, Updated
 from paramserver.server.shard.rounds import BlockSum
-from paramserver.server.shard.spectator import StepObserver
 from paramserver.server.shard.staging import ReleasedSums
-from paramserver.server.shard.state import BlockVersion, Shard, ShardInfo
+from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.streams import RankStream, StreamState
-from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
+from paramserver.wire.frames import BlockStatus, Hello, PushFrame, PushKind
 
-SUM_THREAD = "sum"
 OF_OLD_STATE = frozenset({Reason.FAR_AHEAD, Reason.OUT_OF_ORDER})
 """Refusals that may mean this leader is out of date. It confirms its leadership before it sends them."""
 
 
-class AggregatorHost(ShardProposer, Protocol):
-    """What an aggregator needs from its group's leader."""
-
-    spectator: StepObserver
-
-    @property
-    def takes(self) -> bool: ...
-
-    def count(self, name: str) -> None: ...
-
-    def alarm(self, message: str) -> None: ...
-
-    def confirm(self, done: Callable[[bool], None]) -> None: ...
-
-    def values_changed(self) -> None: ...
-
-
-class GradientAggregator:
+class GradientAggregator(PushResponder):
     """Of one model. `window`: how many blocks may have open sums."""
 
     def __init__(self, shard: Shard, leader: AggregatorHost, *, window: int) -> None:
-        self.shard = shard
-        self.info: ShardInfo = shard.info
-        """As last reported by the listener. The apply thread may have applied the next view already, and a contribution
-        taken under one view must never get into a sum of the next."""
-        self._leader = leader
+        super().__init__(shard, leader)
         self._window = window
         self._blocks = shard.info.size
         self._versions: list[int] = [0] * self._blocks
@@ -395,27 +370,6 @@ class GradientAggregator:
                 self._handle_failure(round_, outcome)
         self._leader.effects.flush()
 
-    def _report_sum(self, round_: BlockSum, streams: Iterable[RankStream]) -> None:
-        """Send the norm of a clipped sum to the ranks, which add up those of all blocks (S16 one-norm). Ranks that
-        update their own copy get every sum itself."""
-        if (summed := round_.summed) is None:
-            return
-        frames: dict[bool, BlockFrame] = {}
-        for stream in streams:
-            wants = stream.hello.want_sums
-            if stream.state is StreamState.OPEN and (wants or round_.clips):
-                if wants not in frames:
-                    frames[wants] = self._sum_frame(round_, summed, with_values=wants)
-                self._leader.effects.post(stream.sink.reply, frames[wants])
-
-    def _sum_frame(self, round_: BlockSum, summed: HeaderlessSum, *, with_values: bool) -> BlockFrame:
-        step, grouped = round_.step, summed.command.grouped
-        fields: dict[str, Any] = {"norm": summed.norm, "scalars": summed.squares}
-        if with_values:
-            fields |= {"divisor": self.info.divisor, "absent": 0 if grouped is None else grouped.absent}
-        values = summed.values if with_values else None
-        return self._frame(round_.block, step, step, BlockStatus.SUMMED, values, **fields)
-
     def _stage_if_held(self, round_: BlockSum) -> None:
         """Replicate a sum that waits for its release (S19 staged-sums)."""
         if round_.summed is not None and round_.summed.values is not None and self.info.stages(round_.block):
@@ -639,118 +593,7 @@ class GradientAggregator:
         self._free_window_space(round_, round_.held_bytes)
         self._rounds[round_.index] = None
 
-    # --- answers -----------------------------------------------------------------------------------------------------
-
-    def _reply(self, round_: BlockSum, result: Updated) -> None:
-        """Answer all streams that want the same codec with one frame, so that it is encoded once."""
-        alike: dict[Codec | None, list[RankStream]] = {}
-        identical = len(round_.checksums) == 1 < round_.contributors.bit_count()
-        for stream, wants in round_.waiting.items():
-            alike.setdefault(stream.hello.weights_codec if wants else None, []).append(stream)
-        for codec, streams in alike.items():
-            self._answer(streams, codec, round_.index, round_.step, BlockStatus.APPLIED, result, identical)
-
-    def _reply_behind(self, stream: RankStream, index: int, step: int, wants: bool) -> None:
-        """The step is already applied: answer with the block's present version and weights."""
-        if stream.state is not StreamState.OPEN:
-            return
-        now = self.shard.published[index]
-        codec = stream.hello.weights_codec if wants else None
-        self._answer([stream], codec, index, step, BlockStatus.DUPLICATE, now)
-
-    def _answer(
-        self,
-        streams: list[RankStream],
-        codec: Codec | None,
-        index: int,
-        step: int,
-        status: BlockStatus,
-        state: Updated | BlockVersion,
-        identical: bool = False,
-    ) -> None:
-        """Answer with the weights in `codec`, or without weights if it is None. Where apply has not encoded them, the
-        sum thread does."""
-        block, encodings = self.info.block_at(index), state.encodings
-        codec = None if codec is None else self.info.codec_of(block, codec)
-        fields: dict[str, Any] = {"norm": state.norm, "identical": identical}
-        if any(stream.hello.want_sums for stream in streams):
-            digest = state.digest if isinstance(state, Updated) else state.digest_of(state.version)
-            fields |= {"digest": digest, "learning_rate": self.info.steps.rate_at(step)}
-
-        def reply(encoded: EncodedBlock | None) -> None:
-            if encoded is None and encodings is not None:
-                fields["crc"] = state.crc  # lets a rank see that its copy of the block is still current
-            frame = self._frame(block, step, state.version, status, encoded, **fields)
-            for stream in streams:
-                if stream.state is StreamState.OPEN:
-                    self._leader.effects.post(stream.sink.reply, frame)
-
-        def made(encoded: EncodedBlock) -> None:
-            reply(encoded)
-            self._leader.effects.flush()
-
-        encoded = encodings.ready(codec) if encodings is not None and codec is not None else None
-        if encoded is not None or encodings is None or codec is None:
-            reply(encoded)
-        else:
-            wanted = codec
-            self._leader.effects.post(self._leader.run, SUM_THREAD, lambda: encodings.make(wanted), made)
-
-    def _frame(
-        self,
-        block: int,
-        step: int,
-        version: int,
-        status: BlockStatus,
-        encoded: EncodedBlock | None = None,
-        **fields: Any,
-    ) -> BlockFrame:
-        if encoded is not None:
-            fields |= {"codec": encoded.codec, "crc": encoded.crc, "payload": encoded.payload}
-        return BlockFrame(
-            block=block,
-            step=step,
-            version=version,
-            status=status,
-            view=self.info.view.number,
-            term=self._leader.term,
-            warnings=self.shard.warnings(block),
-            **fields,
-        )
-
-    def _far_ahead(self, frame: PushFrame, version: int) -> Refusal:
-        return Refusal(
-            Reason.FAR_AHEAD,
-            f"block {frame.block}: expected a step up to {version + 1}, received {frame.step}",
-            field="step",
-            expected=f"at most {version + 1}",
-            received=str(frame.step),
-            hint="a worker computes step s from version s of every block",
-            version=version,
-        )
-
-    def _out_of_order(self, frame: PushFrame, skipped: int) -> Refusal:
-        expected = self.info.block_at(skipped)
-        return Refusal(
-            Reason.OUT_OF_ORDER,
-            f"block {frame.block} of step {frame.step}: expected block {expected} before it",
-            field="block",
-            expected=str(expected),
-            received=str(frame.block),
-            hint="every rank sends the blocks of a step in ascending order",
-        )
-
 
 def outlives_views(hello: Hello, info: ShardInfo) -> bool:
     """Whether the stream is valid in every view that has its lease. A roster is for one round (E2 roster-first)."""
     return hello.resends and info.create.spec.mode is not Mode.ROUNDS
-
-
-def view_changed(number: int) -> Refusal:
-    return Refusal(
-        Reason.VIEW_CHANGED,
-        f"the view is {number} now: open a new stream and start at the lowest unacknowledged block",
-        field="hello.view",
-        expected=str(number),
-        view=number,
-    )

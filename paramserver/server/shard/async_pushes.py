@@ -14,10 +14,12 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.model import clocks
 from paramserver.model.plan import decode_plan
-from paramserver.server.shard.aggregation import SUM_THREAD, AggregatorHost, GradientAggregator, view_changed
+from paramserver.server.shard.aggregation import GradientAggregator
 from paramserver.server.shard.encodings import EncodedBlock
 from paramserver.server.shard.kinds import sum_of
 from paramserver.server.shard.open_sum import HeaderlessSum, SumCommand, SumFailure
+from paramserver.server.shard.proposer import SUM_THREAD, AggregatorHost
+from paramserver.server.shard.responses import view_changed
 from paramserver.server.shard.results import Duplicate, Rejected, Updated
 from paramserver.server.shard.state import BlockVersion, Shard, ShardInfo
 from paramserver.server.shard.streams import RankStream, StreamState

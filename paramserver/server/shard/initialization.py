@@ -17,10 +17,9 @@ from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
 from paramserver.numerics.codecs import check_size, decode
 from paramserver.numerics.types import FLOAT
 from paramserver.server.features import UNFINISHED, nodes_without
-from paramserver.server.shard.aggregation import SUM_THREAD
 from paramserver.server.shard.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
 from paramserver.server.shard.open_sum import SumCommand
-from paramserver.server.shard.proposer import ShardProposer
+from paramserver.server.shard.proposer import SUM_THREAD, ShardProposer
 from paramserver.server.shard.results import Rejected, RejectReason, Stored
 from paramserver.server.shard.state import Shard, ShardInfo
 from paramserver.server.shard.streams import InitialStream, StreamState

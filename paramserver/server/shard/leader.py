@@ -19,7 +19,7 @@ from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, WorkerThreads
 from paramserver.numerics.codecs import Codec
 from paramserver.server.features import STRIPES, nodes_without
-from paramserver.server.shard.aggregation import SUM_THREAD, GradientAggregator, outlives_views, view_changed
+from paramserver.server.shard.aggregation import GradientAggregator, outlives_views
 from paramserver.server.shard.async_pushes import aggregator_for
 from paramserver.server.shard.divergence import DivergenceMonitor
 from paramserver.server.shard.effects import Effects
@@ -28,7 +28,9 @@ from paramserver.server.shard.gathers import GatherWaiters
 from paramserver.server.shard.initialization import Initialization, already_open, stream_open
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
+from paramserver.server.shard.proposer import SUM_THREAD
 from paramserver.server.shard.reads import BlockRead, ShardReads, Value, Waiter, not_open, stale_epoch, unknown_model
+from paramserver.server.shard.responses import view_changed
 from paramserver.server.shard.results import Duplicate, Rejected, RejectReason, StatusResult, Updated, each
 from paramserver.server.shard.spectator import StepObserver
 from paramserver.server.shard.state import Shard, ShardInfo

@@ -9,9 +9,11 @@ from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.consensus.runtime.interface import Outcome
 from paramserver.server.shard.effects import Effects
+from paramserver.server.shard.spectator import StepObserver
 from paramserver.server.shard.streams import Stream
 from paramserver.server.shard.window import SumWindow
 
+SUM_THREAD = "sum"
 T = TypeVar("T")
 
 
@@ -34,3 +36,20 @@ class ShardProposer(Protocol):
     def end(self, stream: Stream, refusal: Refusal) -> None: ...
 
     def not_leader(self) -> Refusal: ...
+
+
+class AggregatorHost(ShardProposer, Protocol):
+    """What an aggregator needs from its group's leader."""
+
+    spectator: StepObserver
+
+    @property
+    def takes(self) -> bool: ...
+
+    def count(self, name: str) -> None: ...
+
+    def alarm(self, message: str) -> None: ...
+
+    def confirm(self, done: Callable[[bool], None]) -> None: ...
+
+    def values_changed(self) -> None: ...
