@@ -31,7 +31,7 @@ def problem_of(handle: GroupHandle, options: RuntimeOptions) -> str:
         return ""
     held, bound = core.held_messages, options.raft.held_messages_max
     if held > bound:
-        return f"{held} answers wait for the disk, at most {bound} may"
+        return f"{held} responses are waiting for the disk, but the limit is {bound}"
     applied, bound = core.applied_bytes(), options.raft.unloaded_after_bytes
     if applied > bound:
         return f"holds {applied} bytes of applied commands in memory, at most {bound} are allowed"

@@ -224,7 +224,7 @@ class Cluster:
         self.requests.node_gone(node.node)
         self.application.stopped(node.node)
         if node.node in self._whole:
-            raise Violated(f"node {node.node} ended although nothing was wrong with it: {reason}")
+            raise Violated(f"node {node.node} exited after it was healed: {reason}")
 
     def _count(self, node: SimulatedNode) -> None:
         self.counts["entries read back"] += node.read_back
@@ -343,7 +343,7 @@ class Cluster:
                 if finished():
                     return
             if scheduler.events > self._options.events_max:
-                raise Violated(f"more than {self._options.events_max} events: something spins")
+                raise Violated(f"more than {self._options.events_max} events: probably an endless loop")
             scheduler.step(until_us)
 
     def leader_of(self, group: GroupId) -> NodeId | None:

@@ -58,7 +58,7 @@ class History:
         """Record the acknowledged position of a line. Return False if the line was acknowledged before."""
         known = self._lines.setdefault((line.client, line.sequence), line)
         if known.position != line.position:
-            raise Violated(f"group {self.group}: {line} was promised another position before: {known}")
+            raise Violated(f"group {self.group}: {line} was acknowledged earlier at another position: {known}")
         return known is line
 
     def change(self, operation: Operation) -> None:
@@ -80,11 +80,11 @@ class History:
         """Check the history against the final ledger, on which all replicas agree. Raises `Violated`."""
         if len(set(ledger.lines)) != len(ledger.lines):
             twice = sorted({line for line in ledger.lines if ledger.lines.count(line) > 1})
-            raise Violated(f"group {self.group}: lines stand twice: {twice}")
+            raise Violated(f"group {self.group}: lines appear twice: {twice}")
         for line in self._lines.values():
             found = ledger.lines[line.position] if line.position < len(ledger.lines) else None
             if found != (line.client, line.sequence):
-                raise Violated(f"group {self.group}: {line} was acknowledged, but {found} stands there")
+                raise Violated(f"group {self.group}: {line} was acknowledged, but that position holds {found}")
         self._check_order()
         self._resolve(ledger)
         self._check_history("register", self._register, Register())
@@ -111,7 +111,7 @@ class History:
                 highest = max(highest, by_end[ended].position)
                 ended += 1
             if line.position < highest:
-                raise Violated(f"group {self.group}: {line} stands before one at {highest} acknowledged earlier")
+                raise Violated(f"group {self.group}: {line} precedes line {highest}, acknowledged earlier")
 
     def _check_history(self, name: str, history: list[Operation], kind: Register | Counter) -> None:
         verdict = check(history, kind)
@@ -123,5 +123,5 @@ class History:
         near = sorted((each for each in history if each.asked_us <= until), key=lambda each: each.asked_us)[-SHOWN:]
         lines = "\n".join(f"{'>' if each is verdict.stuck else ' '} {each.describe()}" for each in near)
         raise Violated(
-            f"group {self.group}: the history of the {name} is not linearizable; nothing explains >\n{lines}"
+            f"group {self.group}: the history of the {name} is not linearizable at the line marked >\n{lines}"
         )

@@ -155,8 +155,8 @@ class SafetyMonitor:
         entry = replica.entry(index)
         if index and entry is not None and durable is not None and not durable.holds(index, entry.term):
             raise Violated(
-                f"group {group}, replica {replica.replica}: calls entry {index} of term {entry.term} flushed, its log "
-                "does not hold it durably"
+                f"group {group}, replica {replica.replica}: reports entry {index} of term {entry.term} flushed, but "
+                "its log does not hold it durably"
             )
 
     def _check_matched(self, group: GroupId, leader: Replica, status: Status) -> None:
@@ -252,7 +252,7 @@ class SafetyMonitor:
         if before is not None and not quorums_overlap(before, configuration):
             raise Violated(
                 f"group {group}, replica {replica.replica}: configuration {members(configuration)} at {index} has "
-                f"quorums that share nobody with some of {members(before)}, which was in force before"
+                f"quorums that do not overlap with all quorums of the previous configuration {members(before)}"
             )
         self._trace.add(f"g{group}r{replica.replica}", f"has configuration {members(configuration)} at {index}")
         if not place[1] or not self._checkers[group].overruled(*place, self.committed(group)):

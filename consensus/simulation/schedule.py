@@ -35,7 +35,7 @@ class Scheduler:
 
     def after(self, delay_us: int, action: Callable[[], None]) -> None:
         if delay_us < 0:
-            raise Misused(f"an event can't be scheduled {-delay_us} us ago")
+            raise Misused(f"cannot schedule an event {-delay_us} us in the past")
         self._next += 1
         heapq.heappush(self._queue, (self.now_us + delay_us, self._next, action))
 

@@ -308,7 +308,7 @@ def test_lost_moved_doubled_and_misordered_lines_are_seen() -> None:
     for lines, broken in (
         ((Line(3, 1, 2, 0, 5),), "was acknowledged"),
         ((Line(1, 1, 1, 0, 5),), "was acknowledged"),
-        ((Line(2, 1, 1, 0, 5), Line(1, 1, 0, 6, 9)), "stands before one"),
+        ((Line(2, 1, 1, 0, 5), Line(1, 1, 0, 6, 9)), "acknowledged earlier"),
     ):
         with pytest.raises(Violated, match=broken):
             judge(*lines)

@@ -118,7 +118,7 @@ class SimulatedChanger:
     def _ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if not self._closed and error is not None:
-            raise Violated(f"{self.name} ended by itself: {error!r}") from error
+            raise Violated(f"{self.name} exited unexpectedly: {error!r}") from error
 
     # --- one run of the process ---
 
@@ -192,9 +192,9 @@ class SimulatedChanger:
         if step != wanted and wanted is not None:
             system.cluster.counts["rate raised"] += 1
         if not any((one.step, one.learning_rate) == (step, float32(rate)) for one in course.settled.values()):
-            raise Violated(f"{self.name} was told that rate {rate} holds from step {step}, which nobody settled")
+            raise Violated(f"{self.name} was told that rate {rate} starts at step {step}, but group 0 never decided so")
         if wanted is not None and step < wanted:
-            raise Violated(f"{self.name} wanted a change from step {wanted}, it came at {step}")
+            raise Violated(f"{self.name} requested a change from step {wanted}, but it started at {step}")
 
     async def _save(self, saver: Saver, model: Description) -> None:
         system, name = self._system, self._system.training.spec.name
@@ -253,9 +253,9 @@ class SimulatedChanger:
         course = system.course(saver.model.model)
         training = course.training
         if wanted is not None and saved.step < wanted:
-            raise Violated(f"{self.name} wanted version {wanted}, it got {saved.step}")
+            raise Violated(f"{self.name} requested version {wanted}, but got {saved.step}")
         if saved.weights.tobytes() != training.at(saved.step).tobytes():
-            raise Violated(f"{self.name} saved other weights than version {saved.step}")
+            raise Violated(f"{self.name} saved weights that differ from version {saved.step}")
         unfinished = saved.unfinished
         updated = blocks_in(unfinished.blocks if unfinished is not None else ())
         if updated:
@@ -265,10 +265,10 @@ class SimulatedChanger:
             arrays, numbers = training.state_at(saved.step + (block in updated), block)
             if unfinished is not None and block in updated:
                 if unfinished.weights[place].tobytes() != training.at(saved.step + 1)[place].tobytes():
-                    raise Violated(f"{self.name} saved other weights of block {block} than step {saved.step} gave it")
+                    raise Violated(f"{self.name} saved wrong weights for block {block} after step {saved.step}")
             right = [array.tobytes() for array in arrays] == [slot[place].tobytes() for slot in saved.slots]
             if not right or tuple(saved.scalars[block]) != numbers:
-                raise Violated(f"{self.name} saved another state of block {block} than version {saved.step} has")
+                raise Violated(f"{self.name} saved a wrong optimizer state for block {block}, version {saved.step}")
         begun = [rate for at, rate in saved.rates if at <= saved.step]
         if (begun[-1] if begun else None) != course.rate_at(saved.step):
             raise Violated(
@@ -297,7 +297,7 @@ class SimulatedChanger:
         if saved.unfinished is not None:
             system.cluster.counts["unfinished step loaded"] += 1
         if not model.open or system.course(model.model).first != saved.step:
-            raise Violated(f"{self.name} loaded version {saved.step}, and was told of {model}")
+            raise Violated(f"{self.name} loaded version {saved.step}, but the response was {model}")
 
     async def _delete(self, catalogue: Catalogue, model: Description) -> None:
         system = self._system

@@ -103,7 +103,7 @@ class CountingWorker(SimulatedWorker):
             if (counts != saved.scalars[:, -spec.ranks :]).any() or (counts < before).any():
                 raise Violated(f"a checkpoint has the pushes {counts.tolist()}; {before} were acknowledged before it")
             if np.ptp(counts, axis=0).max() > 1:
-                raise Violated(f"a checkpoint is not of one moment (Y4 one-moment): {counts.tolist()}")
+                raise Violated(f"a checkpoint mixes different moments (Y4 one-moment): {counts.tolist()}")
             system.cluster.counts["checkpoints"] += 1
 
     async def _train(self, engine: Engine, tensors: Tensors, course: Course) -> None:

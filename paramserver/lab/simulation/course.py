@@ -46,10 +46,10 @@ class Course:
             known = self._settled.get(change.number)
             if known is None:
                 if change.step < self.training.computed:
-                    raise Violated(f"{change} was settled after the step was done somewhere")
+                    raise Violated(f"{change} was finalized after its step had been applied")
                 self._settled[change.number] = change
             elif (known.step, known.learning_rate) != (change.step, change.learning_rate):
-                raise Violated(f"one replica of group 0 settled {known}, another one {change}")
+                raise Violated(f"one replica of group 0 finalized {known}, but another finalized {change}")
 
     def rate_at(self, step: int) -> float | None:
         """Return the learning rate of the latest finalized change at or before `step`, or None if there is none."""

@@ -67,7 +67,7 @@ class ElasticSteps(WholeSteps):
         if result.contributors != sum(1 << rank for rank in ranks):
             raise Violated(f"{what}: {result.contributors:b} contributed, view {result.view} has ranks {ranks}")
         if view.weights and view.first_step != result.step:
-            raise Violated(f"{what}: the roster is of round {view.first_step}")
+            raise Violated(f"{what}: the roster belongs to round {view.first_step}")
         if len(ranks) < self.spec.min_workers:
             raise Violated(f"{what}: only ranks {ranks} contributed")
         # In rounds mode a worker gets any free rank, so the simulation identifies the worker by its weight.

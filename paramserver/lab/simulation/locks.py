@@ -79,7 +79,7 @@ class LocksLoad(SystemLoad):
     def _applied(self, node: NodeId, index: int, locks: Locks) -> None:
         if index in self._states:
             if self._states[index] != locks:
-                raise Violated(f"node {node} has other locks than another replica after entry {index}")
+                raise Violated(f"node {node}: the lock state differs between replicas after entry {index}")
             return
         self._states[index] = self._newest = locks
         for name, claims in self._granted.items():

@@ -82,7 +82,7 @@ class SimulatedOutsider:
                 continue
             else:
                 raise Violated(
-                    f"a client of {'another cluster' if cluster is ANOTHER else 'the cluster before'} is served"
+                    f"a client of {'another cluster' if cluster is ANOTHER else 'an earlier cluster'} was served"
                 )
 
     async def _ask(self, known: KnownCluster) -> None:

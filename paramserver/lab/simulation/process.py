@@ -87,7 +87,7 @@ class SimulatedProcess(Generic[Load]):
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not self._closed:
             error = None if task.cancelled() else task.exception()
-            raise Violated(f"{self.name} ended by itself: {error!r}") from error
+            raise Violated(f"{self.name} exited unexpectedly: {error!r}") from error
 
     async def _run(self, network: SimulatedNetwork) -> None:
         routes = Routes()

@@ -131,7 +131,7 @@ class PublishingLoad(SystemLoad):
         kept = {number for model in models for one in model.published for number in one.models}
         for model in models:
             if model.holds_version and not model.loading and model.model not in kept:
-                raise Violated(f"node {node}: group 0 keeps {model.spec.name!r}, which nobody can read")
+                raise Violated(f"node {node}: group 0 keeps {model.spec.name!r}, which no published version uses")
 
     def _check_shard(self, node: NodeId, machine: ShardMachine, steps: int, course: object) -> None:
         """Skip the final check, because the readers have already verified the digests."""

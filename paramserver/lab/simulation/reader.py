@@ -103,14 +103,16 @@ class Reader:
     def _check(self, what: str, request: Any, frame: BlockFrame, least: int) -> None:
         if frame.version < least:
             raise Violated(
-                f"{self._name}: {what} gave version {frame.version} of block {frame.block}, step {least} was over"
+                f"{self._name}: {what} gave version {frame.version} of block {frame.block}, but step {least} had ended"
             )
         if request.bounded_ms and frame.age_ms > request.bounded_ms:
             raise Violated(f"{self._name}: {what} gave block {frame.block}, {frame.age_ms} ms old")
         self._newest = max(self._newest, frame.version)
         newer = not request.HasField("if_newer_than") or frame.version > request.if_newer_than
         if newer == (frame.status is BlockStatus.NOT_NEWER):
-            raise Violated(f"{self._name}: {what} gave block {frame.block}, version {frame.version}, newer or not")
+            raise Violated(
+                f"{self._name}: {what} gave block {frame.block}, version {frame.version}, ignoring if_newer_than"
+            )
         if not newer:
             self._course.cluster.counts["reads of nothing newer"] += 1
             return

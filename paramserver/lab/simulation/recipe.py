@@ -92,7 +92,7 @@ class RecipeLoad(SystemLoad):
             self.cluster.counts["staged sums applied"] += isinstance(result, BlockResults)
             digests = [values_digest(shard.values) for shard in machine.shards.values()]
             if self._values.setdefault((machine.group, entry.index), digests) != digests:
-                raise Violated(f"node {node}, group {machine.group}: other rank values after entry {entry.index}")
+                raise Violated(f"node {node}, group {machine.group}: rank values differ after entry {entry.index}")
             return result
 
         def counted_restore(chunks: Iterator[memoryview]) -> None:

@@ -90,7 +90,7 @@ class Recipe(Training):
         step, block, grouped = command.step, command.block, command.grouped
         what, plan = f"block {block}, step {step}", self.plan(step)
         if grouped is None or decode_plan(grouped.plan, self.spec) != plan:
-            raise Violated(f"{what} was applied with another plan than the step's (S14 one-plan)")
+            raise Violated(f"{what} was applied with the wrong step plan (S14 one-plan)")
         if block not in self._updates[step]:
             self._update(step, block, self._summed(step, self.views[command.view]), plan)
         if self._clips and grouped.norm != self.norms[step]:

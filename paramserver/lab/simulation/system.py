@@ -309,7 +309,7 @@ class SystemLoad:
         self.cluster.counts["pins"] += len({(model, number) for model, number, _ in self._pinned})
         steps, course = self._workers[0].step, self._courses[self._workers[0].model]
         if steps < course.steps:
-            raise Violated(f"a rank saw the end of step {course.steps}, now the model is at {steps}")
+            raise Violated(f"a rank saw the end of step {course.steps}, but the model is now at step {steps}")
         for spec in self.cluster.groups:
             for host in self.cluster.comparable(spec.group):
                 node, machine = host.node, host.machines[spec.group].inner
@@ -336,7 +336,7 @@ class SystemLoad:
                     raise Violated(f"node {node}: block {block} is at version {published.version}, not {steps}")
                 expected = course.training.at(steps)[self.training.layout.block_slice(block)]
                 if shard.kept[place] is not None and shard.info.steps.pin is None:
-                    raise Violated(f"node {node}: block {block} keeps a version that nobody has pinned")
+                    raise Violated(f"node {node}: block {block} keeps an old version that is not pinned")
                 if getattr(published.weights, "tobytes", bytes)() != expected.tobytes():
                     raise Violated(
                         f"node {node}: block {block}, version {steps}, has other bits than the reference run"

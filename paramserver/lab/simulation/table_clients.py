@@ -47,7 +47,7 @@ async def checked_lookup(
     found = await reader.read(hashes, want)
     for position, (keys, rows) in enumerate(zip(hashes, found.rows, strict=True)):
         if rows.tobytes() != run.rows(position, keys, found.version).tobytes():
-            raise Violated(f"{who} looked up other rows than version {found.version} (T3 lookups-change-nothing)")
+            raise Violated(f"{who} got rows that differ from version {found.version} (T3 lookups-change-nothing)")
     return found
 
 

@@ -121,7 +121,7 @@ class TableLoad(SystemLoad):
     def _follow(self, command: UpdateBlock, part: int) -> None:
         """Apply an update to the reference run, if this replica is the first to apply it."""
         if command.step > self.tables.version_of(part):
-            raise Violated(f"part {part} took step {command.step} before the step before")
+            raise Violated(f"part {part} applied step {command.step} before the previous step")
         if command.step == self.tables.version_of(part):
             ranks = [rank for rank in range(command.contributors.bit_length()) if command.contributors >> rank & 1]
             skipped, factor, rate = self._decisions(command, ranks)

@@ -125,7 +125,7 @@ class TrainingLoad(SystemLoad):
         def checked(want: BlockRead, wake: Callable[[], None]) -> Value | Waiter:
             found = read(want, wake)
             if isinstance(found, Value) and leader.handle().distrusted:
-                raise Violated(f"node {node} serves block {want.block} although its state is not to be trusted")
+                raise Violated(f"node {node} serves block {want.block} although its state is known to be corrupt")
             return found
 
         leader.read = checked  # type: ignore[method-assign]
@@ -133,7 +133,7 @@ class TrainingLoad(SystemLoad):
     def leading(self, node: NodeId, group: GroupId, term: int) -> None:
         super().leading(node, group, term)
         if self.cluster.nodes[node].handles[group].distrusted:
-            raise Violated(f"node {node} leads group {group} although its state is not to be trusted")
+            raise Violated(f"node {node} leads group {group} although its state is known to be corrupt")
 
     def begin(self, cluster: Cluster) -> None:
         super().begin(cluster)

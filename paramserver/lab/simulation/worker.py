@@ -136,7 +136,7 @@ class SimulatedWorker:
         if self._closed:
             return
         error = None if task.cancelled() else task.exception()
-        raise Violated(f"{self.name} ended by itself: {error!r}") from error
+        raise Violated(f"{self.name} exited unexpectedly: {error!r}") from error
 
     # --- one run of the process ---
 
