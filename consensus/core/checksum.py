@@ -1,7 +1,7 @@
-"""CRC32C of buffers: what travels with every payload.
+"""Compute the CRC32C checksum that accompanies every payload.
 
-Owns the one import of the C implementation. Invariant: large buffers are summed with the interpreter lock released, so
-that checking 8 MiB never holds up the event loop. Must not know: what the bytes mean.
+Only this module imports the C implementation. It releases the GIL for large buffers, so checking 8 MiB does not block
+the event loop.
 """
 
 from __future__ import annotations
@@ -18,15 +18,19 @@ class _Checksum(Protocol):
 
 
 crc32c: _Checksum = _implementation.crc32c
-"""CRC32C (Castagnoli) of `data`, continued from `seed`. The C function itself: several are made for every command.
-`google-crc32c` is as fast."""
+"""Return the CRC32C (Castagnoli) of `data`, continuing from `seed`.
+
+This is the C function without a wrapper, because every command needs several calls. `google-crc32c` is equally fast.
+"""
 
 LOOKED_AT_AGAIN_BYTES = 64 << 10
 
 
 def changed(payload: Payload, crc: int) -> bool:
-    """Whether a payload in memory is no longer what it was when it came in. Its CRC was checked then, and its bytes are
-    never written again, so only a fault of the memory can be found here. Long payloads pass: their CRC would cost more
-    than writing them to the log (docs/adr/0026)."""
+    """Return whether a payload in memory no longer matches its CRC.
+
+    The CRC was checked on arrival and the bytes are never modified, so a mismatch indicates a memory fault. Large
+    payloads are not checked, because their CRC would cost more than writing them to the log (docs/adr/0026).
+    """
     size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
     return size <= LOOKED_AT_AGAIN_BYTES and crc32c(payload) != crc

@@ -1,9 +1,8 @@
-"""The one encoding of a group's configuration. It is the payload of configuration entries, and part of snapshot
-metadata on disk and on the wire, of creation records, and of commands of group 0.
+"""Validate, encode and decode a group's configuration (its list of members).
 
-Owns the bytes (version 1, docs/formats.md) and which configurations are valid. Invariants: bytes that do not decode
-exactly to their end, or to an invalid configuration, raise `ValueError`; equal configurations have equal bytes. Must
-not know: where it is stored.
+The same encoding (version 1, docs/formats.md) is used in configuration entries, snapshot metadata, creation records and
+commands of the metadata group (group 0). Equal configurations have equal bytes. Decoding raises `ValueError` for
+missing bytes, extra bytes or an invalid configuration.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ MEMBERS_MAX = 1024
 ADDRESS_BYTES_MAX = 255
 UUID_BYTES = 16
 _HEAD = struct.Struct("<BBHHHHQ")  # version, 0, voters, learners, outgoing, homes, next replica
-_HOME = struct.Struct("<QHBB")  # replica, node, bytes of uuid, bytes of address
+_HOME = struct.Struct("<QHBB")  # replica, node, length of the UUID, length of the address
 
 
 def problem_of(configuration: Configuration) -> str:
-    """What is wrong with a configuration, or an empty string."""
+    """Return the reason why a configuration is invalid, or an empty string."""
     voters, learners, outgoing = configuration.voters, configuration.learners, configuration.outgoing
     if not voters:
         return "it has no voters"
@@ -47,22 +46,22 @@ def problem_of(configuration: Configuration) -> str:
 
 
 def members_of(configuration: Configuration) -> frozenset[ReplicaId]:
-    """All replicas that a leader sends entries to: voters, outgoing voters and learners."""
+    """Return all replicas that receive entries: voters, outgoing voters and learners."""
     return frozenset((*configuration.voters, *configuration.outgoing, *configuration.learners))
 
 
 def next_replica_of(configuration: Configuration) -> ReplicaId:
-    """The lowest id that was never a member."""
+    """Return the lowest replica ID that a new member may use."""
     return configuration.next_replica or max(members_of(configuration)) + 1
 
 
 def node_of(configuration: Configuration, replica: ReplicaId) -> NodeId:
-    """The node that holds the replica; 0 when the configuration does not say."""
+    """Return the node that hosts the replica, or 0 if the configuration does not record it."""
     return next((home.node for home in configuration.homes if home.replica == replica), 0)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Raises `ValueError` for an invalid configuration."""
+    """Encode a configuration. Raises `ValueError` if it is invalid."""
     problem = problem_of(configuration)
     if problem:
         raise ValueError(problem)
@@ -79,7 +78,7 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: Payload) -> Configuration:
-    """Raises `ValueError` for an unknown version, a length that does not fit, an invalid configuration."""
+    """Decode a configuration. Raises `ValueError` for an unknown version, a wrong length or invalid contents."""
     view = memoryview(data)
     if len(view) < _HEAD.size:
         raise ValueError(f"a configuration has at least {_HEAD.size} bytes, not {len(view)}")

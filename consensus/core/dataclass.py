@@ -1,10 +1,11 @@
-"""`dataclass` as in the standard library, for the hundreds of classes that a server makes each time it starts.
+"""A faster replacement for `dataclasses.dataclass`, for the hundreds of classes that a server defines at startup.
 
-For each frozen class the standard decorator writes the source of six methods and compiles it, which was half of the CPU
-time of a start. Here that is done for `__init__` alone; the other methods are functions that all classes share.
+The standard decorator generates and compiles six methods for each frozen class, which took half of the CPU time of
+startup. This decorator generates only `__init__`, and all classes share the other methods.
 
-One difference: in production nothing rejects an assignment to a frozen value, so it is created as fast as any other.
-mypy rejects such assignments, because it takes this for the standard decorator, and so do tests (`ENFORCE_FROZEN`).
+There is one difference. In production, frozen instances do not reject assignments, so they are as fast to create as
+other instances. mypy still rejects such assignments because it sees the standard decorator, and tests reject them
+through `ENFORCE_FROZEN`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ else:
             )
             cls.__repr__ = vars(cls).get("__repr__", _repr)
             if frozen and ENFORCE_FROZEN and options.get("slots"):
-                # Processes that do not enforce it must be able to exchange pickles with this one.
+                # Keep pickles compatible with processes that do not set `ENFORCE_FROZEN`.
                 cls.__getstate__, cls.__setstate__ = object.__getstate__, _set_slots
             if eq:
                 _compare_by_value(cls, frozen)
@@ -49,7 +50,7 @@ def _repr(self: Any) -> str:
 
 def _compare_by_value(cls: Any, frozen: bool) -> None:
     names = [one.name for one in dataclasses.fields(cls) if one.compare]
-    # attrgetter takes all fields in one call in C, but of a single one it makes no tuple.
+    # attrgetter reads all fields in one C call, but it does not return a tuple for a single field.
     values: Callable[[Any], tuple[Any, ...]]
     values = attrgetter(*names) if len(names) > 1 else lambda one: tuple(getattr(one, name) for name in names)
 

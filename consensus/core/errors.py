@@ -1,22 +1,17 @@
-"""Errors of the consensus core.
+"""Errors raised by the consensus core.
 
-ConsensusError
-├── NotLeader          operating error: propose at the leader (`leader` may be 0: unknown)
-├── Busy               operating error: uncommitted bytes are at their bound, or leadership is being handed over
-├── MembershipRefused  operating error: why the change of members can't be made, or not now
-├── TransferRefused    operating error: leadership can't be handed to that replica, and why
-└── InvariantViolated  a bug: the process must end
+`InvariantViolated` indicates a bug, and the process must exit. All other errors occur in normal operation.
 """
 
 from __future__ import annotations
 
 
 class ConsensusError(Exception):
-    """Root of the tree."""
+    """The base class of all errors in this module."""
 
 
 class NotLeader(ConsensusError):
-    """This replica does not lead; `leader` is the replica it follows, 0 when unknown. Safe to retry there."""
+    """This replica is not the leader. It is safe to retry at `leader`, which is 0 if the leader is unknown."""
 
     def __init__(self, leader: int, term: int) -> None:
         super().__init__(f"not the leader in term {term}; leader is {leader or 'unknown'}")
@@ -25,8 +20,11 @@ class NotLeader(ConsensusError):
 
 
 class Busy(ConsensusError):
-    """The uncommitted tail of the log is at its bound, or leadership is being handed to the replica `handing_over_to`
-    (else 0). Nothing was appended; safe to retry later."""
+    """The leader cannot accept a proposal now. Nothing was appended, so it is safe to retry later.
+
+    Either the uncommitted entries have reached their size limit (`handing_over_to` is 0), or leadership is being
+    transferred to replica `handing_over_to`.
+    """
 
     def __init__(self, uncommitted_bytes: int, uncommitted_bytes_max: int, *, handing_over_to: int = 0) -> None:
         super().__init__(
@@ -40,7 +38,7 @@ class Busy(ConsensusError):
 
 
 class MembershipRefused(ConsensusError):
-    """The change of membership was not appended. `later`: the same change may be possible later."""
+    """The membership change was rejected. If `later` is true, the same change may succeed later."""
 
     def __init__(self, reason: str, *, later: bool) -> None:
         super().__init__(reason)
@@ -48,8 +46,8 @@ class MembershipRefused(ConsensusError):
 
 
 class TransferRefused(ConsensusError):
-    """Leadership was not handed over. Nothing changed."""
+    """The leadership transfer was rejected, and nothing changed."""
 
 
 class InvariantViolated(ConsensusError):
-    """Something that can never be true was true. Going on would risk data, so the process ends."""
+    """An internal invariant does not hold. Continuing would risk data, so the process exits."""

@@ -1,21 +1,20 @@
-"""The interface between a consensus protocol and its host: the values that they exchange.
+"""Define the values and calls that a consensus core exchanges with its host.
 
-Owns the vocabulary (entries, messages, `Ready`). Invariants: every value here is immutable; payloads are opaque
-buffers that are passed on by reference and never copied. Must not know: tensors, disks, sockets, clocks, threads.
+The core is a pure state machine for one replica. The host is the code around it that provides the disk, network and
+clock. All values here are immutable. Payloads are opaque buffers that are passed by reference and never copied.
 
-The contract between core and host (docs/internals/architecture.md):
+The contract (docs/internals/architecture.md):
 
-* the host feeds inputs: `step(message)`, `tick(elapsed_ms)`, `propose(payload, crc)`, `connection(replica, closed)`;
-* further inputs are `propose_membership(change)`, `read(token)`, `transfer(to)`, `storage(stalled)`,
-  `distrust(distrusted)` and `wake()`;
-* after any input it calls `ready()` until that returns None; each `Ready` says what to persist, what to send now, what
-  to apply, which reads may be answered;
-* a `Ready` that has something to persist carries a `persist_number` > 0; once hard state and entries of that batch are
-  durable the host calls `persisted(number)`. Batches are made durable in the order in which they were issued: hard
-  state and entries are one ordered stream (bug: hard_state_not_durable). The core itself holds back answers that depend
-  on what is not durable yet, and puts them into a later `Ready.messages`;
-* committed entries are only handed out once they are durable on this replica; the host applies them in order
-  and reports `applied(index)`.
+* The host supplies inputs by calling `step`, `tick`, `propose`, `propose_membership`, `read`, `transfer`, `connection`,
+  `storage`, `distrust` and `wake`.
+* After any input, the host calls `ready()` until it returns None. Each `Ready` lists what to persist, send and apply,
+  and which reads may be served.
+* A `Ready` with data to persist has a `persist_number` above 0. The host calls `persisted(number)` once that batch is
+  durable. Batches must become durable in order, with hard state and entries in a single stream (bug:
+  hard_state_not_durable).
+* The core holds back responses that depend on unwritten data, and returns them in a later `Ready.messages`.
+* The core hands out committed entries only when they are locally durable. The host applies them in order and calls
+  `applied(index)`.
 """
 
 from __future__ import annotations
@@ -27,11 +26,13 @@ from typing import Protocol, TypeAlias
 from paramserver.consensus.core.dataclass import dataclass
 
 GroupId: TypeAlias = int
-"""A consensus group; 0 is the catalogue."""
+"""The ID of a consensus group. Group 0 stores the cluster's metadata."""
 ReplicaId: TypeAlias = int
-"""A member of one group, never reused; 0 means nobody. Bootstrap replicas carry their node's id."""
+"""The ID of a member of one group. IDs are never reused, and 0 means no replica. The replicas created with the cluster
+use their node's ID.
+"""
 NodeId: TypeAlias = int
-"""A server process, 1..2**16-1."""
+"""The ID of a server process, from 1 to 2**16 - 1."""
 Payload: TypeAlias = bytes | memoryview
 
 
@@ -43,9 +44,14 @@ class EntryKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One log entry. `crc` is the CRC32C of `payload`, made when the command was encoded; it is checked again at the
-    network, in the log on disk and before applying. `stored_bytes` > 0: the payload has that length and is only in the
-    log on disk, `payload` is empty, and the host reads it back where it is needed."""
+    """One log entry.
+
+    `crc` is the CRC32C of `payload`. It is computed when the command is encoded, and checked on the network, in the log
+    on disk and before applying.
+
+    If `stored_bytes` is positive, `payload` is empty, and the real payload of that length is only on disk. The host
+    reads it back when needed.
+    """
 
     term: int
     index: int
@@ -55,8 +61,11 @@ class Entry:
     stored_bytes: int = 0
 
     def left_out(self) -> Entry:
-        """The same entry without the payload of a command. It keeps no reference to the buffer that the payload came
-        in, which may hold other payloads: even an empty `memoryview` would keep that buffer in memory."""
+        """Return this entry with a command's payload removed.
+
+        The result does not refer to the receive buffer, which may hold other payloads. Even an empty `memoryview` would
+        keep that buffer in memory.
+        """
         if self.kind is not EntryKind.NORMAL or not len(self.payload):
             if isinstance(self.payload, bytes):
                 return self
@@ -66,8 +75,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """Term and vote, which must be durable before a replica tells others of them. `commit` is a hint and may lag
-    behind."""
+    """The term and vote, which must be durable before a replica reveals them. `commit` is a hint and may lag."""
 
     term: int = 0
     vote: ReplicaId = 0
@@ -76,8 +84,11 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Home:
-    """The node that holds a member. `uuid` is that of the node's data folder, 16 bytes. It is empty, like `address`
-    (host:port), for members of the bootstrap: the member list and the introduction of nodes tell where those are."""
+    """The node that hosts a replica.
+
+    `uuid` is the 16-byte UUID of the node's data directory, and `address` is its host:port. Both are empty for the
+    cluster's initial members, which are located through the member list and the handshake between nodes.
+    """
 
     replica: ReplicaId
     node: NodeId
@@ -87,14 +98,16 @@ class Home:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Members of a group. The order of `voters` is their place: preferred leader first.
+    """The members of a group. `voters` is ordered by preference, with the preferred leader first.
 
-    While `outgoing` is not empty the configuration is joint: it holds the voters of the one before, and every decision
-    (elections, commits, reads, check-quorum) needs a majority of `voters` and one of `outgoing` (Raft section 6,
-    dissertation section 4.3). Learners receive entries and count for nothing; no learner is a voter, incoming or
-    outgoing. `homes` may lack members that the host knows from elsewhere. `next_replica` is higher than every id that
-    was ever a member's: a lower id that is not a member now was removed, and never comes back. 0 stands for one above
-    the highest member. Its encoding: consensus/core/configuration.py."""
+    The configuration is joint while `outgoing`, the previous set of voters, is not empty. Elections, commits, reads and
+    check-quorum then need a majority of `voters` and a majority of `outgoing` (Raft section 6, dissertation section
+    4.3). Learners receive entries but never count towards a quorum, and cannot also be voters.
+
+    `homes` may omit members that the host can locate by other means. `next_replica` is higher than every ID that has
+    ever been a member, so a non-member with a lower ID was removed permanently. The value 0 means one above the highest
+    member. consensus/core/configuration.py defines the encoding.
+    """
 
     voters: tuple[ReplicaId, ...]
     learners: tuple[ReplicaId, ...] = ()
@@ -105,9 +118,11 @@ class Configuration:
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """The members that the group should have. It names all of them, so that proposing it again does no harm. A change
-    of `voters` passes through a joint configuration, which the leader ends by itself. A new voter must be a learner
-    that caught up (promotion), or the leader refuses. `homes` are those of new members."""
+    """The complete membership that the group should have. Proposing the same change twice is harmless.
+
+    A change of `voters` passes through a joint configuration, which the leader ends automatically. Each new voter must
+    be a learner that has caught up. `homes` gives the nodes of the new members.
+    """
 
     voters: tuple[ReplicaId, ...]
     learners: tuple[ReplicaId, ...] = ()
@@ -116,7 +131,7 @@ class MembershipChange:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """A snapshot holds everything up to and including `index`. `snapshot_id` names its file; `bytes` is its size."""
+    """The metadata of a snapshot that covers all entries up to and including `index`. `snapshot_id` names its file."""
 
     index: int
     term: int
@@ -130,7 +145,7 @@ class SnapshotMeta:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Message:
-    """`incarnation` is the sender's durable start counter."""
+    """The fields of every message. `incarnation` is a durable count of how often the sender has started."""
 
     sender: ReplicaId
     to: ReplicaId
@@ -140,9 +155,11 @@ class Message:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoteRequest(Message):
-    """`pre` marks a pre-vote: then `term` is the term the candidate *would* campaign in. `transfer`: the leader itself
-    told the candidate to campaign, so voters answer although they believe that it is alive (dissertation section
-    3.10)."""
+    """A request for a vote, or for a pre-vote if `pre` is set.
+
+    In a pre-vote, `term` is the term in which the sender would campaign. `transfer` means that the leader told the
+    sender to campaign, so voters respond even if they believe the leader is alive (dissertation section 3.10).
+    """
 
     pre: bool
     last_index: int
@@ -152,7 +169,9 @@ class VoteRequest(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoteResponse(Message):
-    """A refused pre-vote carries the refuser's own term, which may be higher (bug: pre_vote_refused_without_term)."""
+    """A vote or a rejection. A rejected pre-vote carries the responder's own term, which may be higher (bug:
+    pre_vote_refused_without_term).
+    """
 
     pre: bool
     granted: bool
@@ -160,7 +179,7 @@ class VoteResponse(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppendRequest(Message):
-    """Entries follow (previous_index, previous_term). Without entries it is a probe or a commit announcement."""
+    """The entries that follow (`previous_index`, `previous_term`). An empty request probes or announces a commit."""
 
     previous_index: int
     previous_term: int
@@ -178,8 +197,11 @@ class Prepare(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Promise(Message):
-    """Paxos phase 1b. If `granted`, the acceptor accepts nothing in a lower ballot any more, and its log ends at
-    (`last_term`, `last_index`). `sending_snapshot`: it is sending its snapshot in response to a `Fetch`."""
+    """Paxos phase 1b, the response to `Prepare`.
+
+    If `granted` is set, the acceptor rejects lower ballots from now on, and its log ends at (`last_term`,
+    `last_index`). `sending_snapshot` means that it is sending its snapshot in response to a `Fetch`.
+    """
 
     granted: bool
     last_index: int = 0
@@ -202,9 +224,11 @@ class Suffix(AppendRequest):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppendResponse(Message):
-    """Success: up to `match_index` the sender's log is durable and equal to the leader's (bug: ack_before_flush).
-    Rejection: (`conflict_index`, `conflict_term`) tell the leader where to try next (Raft section 5.3, fast
-    back-off)."""
+    """The response to an `AppendRequest`.
+
+    On success, the sender's log is durable and matches the leader's log up to `match_index` (bug: ack_before_flush). On
+    rejection, `conflict_index` and `conflict_term` tell the leader where to retry (Raft section 5.3).
+    """
 
     rejected: bool
     match_index: int
@@ -212,16 +236,20 @@ class AppendResponse(Message):
     conflict_term: int = 0
     last_index: int = 0
     forgetful: bool = False
-    """The sender may have lost entries it acknowledged, so it counts for nothing."""
+    """The sender may have lost entries that it acknowledged, so it does not count towards quorums."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat(Message):
-    """Never carries entries and never queues behind them. `commit` is at most the receiver's match index. `round`
-    numbers the leader's heartbeat rounds within its term; term and round together identify what a read waits for (R2
-    linearizable-reads, bug: read_confirmed_by_its_own_number). `quiesce`: `commit` is the last index, and every member
-    holds the log up to there. The leader then sends nothing until something happens, and its followers start no
-    election meanwhile."""
+    """A leader's heartbeat. It never carries entries and never queues behind them.
+
+    `commit` is at most the receiver's match index. `round` numbers the leader's heartbeats within its term. A read
+    waits for a quorum to respond to a given term and round (R2 linearizable-reads, bug:
+    read_confirmed_by_its_own_number).
+
+    `quiesce` announces that the group is going to sleep. `commit` is then the last index, and every member holds the
+    entire log. Until the next event, the leader sends nothing and the followers start no election.
+    """
 
     commit: int
     round: int
@@ -232,34 +260,41 @@ class Heartbeat(Message):
 class HeartbeatResponse(Message):
     round: int
     match_index: int
-    """Up to here the sender's log is durable and known to equal this leader's; 0 when that is not known."""
+    """The index up to which the sender's log is durable and known to match the leader's log, or 0 if unknown."""
     forgetful: bool = False
     unapplied: int = 0
-    """The entries up to `match_index` that the sender has not applied yet. Safety does not depend on it."""
+    """The number of entries up to `match_index` that the sender has not applied. Safety does not depend on it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CampaignNow(Message):
-    """The leader hands over; the dissertation calls this message TimeoutNow (section 3.10). The receiver campaigns at
-    once, without a pre-vote, if it is a voter and has flushed the leader's last entry, `last_index`. Otherwise it
-    ignores the message (bug: transferee_obeys_at_once)."""
+    """The leader's order to take over, called TimeoutNow in the dissertation (section 3.10).
+
+    If the receiver is a voter and has flushed the leader's last entry, `last_index`, it campaigns immediately without a
+    pre-vote. Otherwise it ignores the message (bug: transferee_obeys_at_once).
+    """
 
     last_index: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadRequest(Message):
-    """A follower or learner asks its leader for a read index. `token` is a number of the sender's, which the answer
-    repeats. It does not help to confirm leadership: the leader's own (term, round) does that (bug:
-    read_confirmed_by_its_own_number)."""
+    """A follower's or learner's request for a read index.
+
+    The sender chooses `token`, and the response repeats it. The leader confirms its leadership by its own term and
+    heartbeat round, never by the token (bug: read_confirmed_by_its_own_number).
+    """
 
     token: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadResponse(Message):
-    """`index`: state applied up to it may answer the read. `age_ms`: how long before the answer the heartbeat round
-    was sent that confirmed leadership. `refused`: ask again, elsewhere or later."""
+    """The response to a `ReadRequest`. A replica that has applied `index` may serve the read.
+
+    `age_ms` is the time since the leader sent the heartbeats that confirmed its leadership. If `refused` is set, the
+    requester must retry later or at another replica.
+    """
 
     token: int
     index: int = 0
@@ -269,22 +304,22 @@ class ReadResponse(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Removed(Message):
-    """Tells a replica that it is not a member any more, so that it stops. Sent only when a committed configuration says
-    so; `index` is that of its entry."""
+    """Tells a removed replica to stop. `index` is the committed configuration entry that proves the removal."""
 
     index: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RejoinRequest(Message):
-    """A forgetful replica asks its leader up to which index it must hold the log to count again. `term` is the
-    replica's durable term."""
+    """Asks the leader how much of the log the sender must hold before it counts towards quorums again.
+
+    The sender is forgetful, which means that it may have lost acknowledged entries. `term` is its durable term.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RejoinResponse(Message):
-    """`last_index`: the leader's last when it answered. `for_incarnation`: the incarnation of the replica that
-    asked."""
+    """The leader's last index at the time of the response. `for_incarnation` repeats the requester's incarnation."""
 
     last_index: int
     for_incarnation: int
@@ -292,8 +327,10 @@ class RejoinResponse(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotOffer(Message):
-    """Never travels: a host hands it to its own core when it has received and verified a whole snapshot from the leader
-    (`sender`, `term`). The core answers by a `Ready.install` or ignores it."""
+    """A local message that a host passes to its core after it has received and verified a complete snapshot.
+
+    `sender` and `term` identify the replica that sent the snapshot. The core sets `Ready.install` or ignores the offer.
+    """
 
     meta: SnapshotMeta
 
@@ -330,9 +367,11 @@ class Role(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReadResult:
-    """The answer to `Core.read(token)`: a state to which all entries up to `index` were applied may serve the read.
-    That state is at most `age_ms` older than the call of `read`. `refused`: there is no index now (no leader, a
-    transfer under way, leadership lost); ask again."""
+    """The result of `Core.read(token)`. A state machine that has applied `index` may serve the read.
+
+    That state is at most `age_ms` older than the call to `read`. If `refused` is set, the caller must retry. This
+    happens when there is no leader, leadership is being transferred, or leadership was lost.
+    """
 
     token: int
     index: int = 0
@@ -344,21 +383,21 @@ class ReadResult:
 class Ready:
     """One batch of work for the host.
 
-    `persist_number` > 0: write `install` (a snapshot record), then `hard_state`, then `entries`, to the one ordered
-    stream, and call `persisted(persist_number)` when they are durable. `entries` supersede everything at or above
-    the first one's index.
-    `messages`: may be sent at once (before, or while, the batch is being written).
-    `committed`: committed and durable here, in order, to be applied.
-    Payloads of `messages` and `committed` may be only in the log on disk (`Entry.stored_bytes`): the host reads them
-    back before it sends or applies the entries. If an entry is not in the log any more, it was superseded meanwhile:
-    then a message is dropped, as if the network had lost it, and the state machine is about to get a snapshot that
-    covers the entry. `entries` always have their payloads.
-    `send_snapshot`: peers whose next entry is compacted away; the host streams its newest snapshot to them and reports
-    `snapshot_sent(replica, meta, ok)`.
-    `install`: a snapshot that the host holds as a verified file: make its record durable, load it into the state
-    machine, then report `persisted(number)` and `installed(meta)`.
-    `clear_forgetful`: this batch also ends the replica's forgetful mark (W7 forgetful-replicas).
-    `reads`: answers to reads; each token comes once.
+    * If `persist_number` is above 0, write `install`, `hard_state` and `entries` to the log in that order. Call
+      `persisted(persist_number)` when they are durable. `entries` replace everything from their first index onwards.
+    * `messages` may be sent immediately, without waiting for the write.
+    * `committed` holds committed and locally durable entries. Apply them in order.
+    * `send_snapshot` lists peers whose next entry has been compacted. Stream the newest snapshot to each of them, and
+      then call `snapshot_sent`.
+    * `install` names a snapshot file that the host has verified. Make its record durable and load it into the state
+      machine. Then call `persisted` and `installed`.
+    * `clear_forgetful` means that this batch also clears the replica's forgetful flag (W7 forgetful-replicas).
+    * `reads` holds the results of reads. Each token appears once.
+
+    `entries` always have their payloads. Payloads in `messages` and `committed` may be only on disk
+    (`Entry.stored_bytes`), and the host must then read them back. If such an entry is no longer on disk, it has been
+    superseded. The host drops a message with that entry. A committed entry is covered by a snapshot that the state
+    machine is about to receive.
     """
 
     persist_number: int = 0
@@ -373,14 +412,14 @@ class Ready:
 
 
 class Randomness(Protocol):
-    """The injected source of randomness, `random.Random` by shape."""
+    """The injected source of randomness. `random.Random` satisfies this protocol."""
 
     def randrange(self, start: int, stop: int) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The state of a replica at one moment, for people and checks."""
+    """The state of a replica at one moment, for display and for checks."""
 
     role: Role
     term: int
@@ -394,22 +433,24 @@ class Status:
     applied_index: int
     snapshot_index: int
     ready_to_serve: bool
-    """Leader whose no-op of this term is applied."""
+    """True for a leader that has applied the no-op entry of its term."""
     match: dict[ReplicaId, int] = field(default_factory=dict)
     unapplied: dict[ReplicaId, int] = field(default_factory=dict)
-    """By peer, from its last response to a heartbeat. It is outdated while the group is quiesced."""
+    """The number of unapplied entries that each peer last reported. It is outdated while the group is quiesced."""
     configuration: Configuration | None = None
-    """The one in force: the last in the log, committed or not (bug: configuration_effective_at_apply)."""
+    """The active configuration, which is the last one in the log, committed or not (bug:
+    configuration_effective_at_apply).
+    """
     configuration_index: int = 0
-    """Index of its entry, or of the snapshot that holds it; 0 for the one that the replica was created with."""
+    """The index of the configuration's entry or of the snapshot that holds it, or 0 for the initial configuration."""
     transferee: ReplicaId = 0
-    """The replica that leadership is being handed to; 0: none. Proposals and reads are refused meanwhile."""
+    """The target of a leadership transfer, or 0. Proposals and reads are rejected during a transfer."""
     quiesced: bool = False
     forgetful: bool = False
-    """It neither votes, campaigns, serves nor counts."""
+    """The replica may have lost acknowledged entries, so it does not vote, campaign, serve or count towards quorums."""
     storage_stalled: bool = False
     removed: bool = False
-    """It was told that it is no member any more, and does nothing."""
+    """The replica has learned that it is no longer a member, and has stopped."""
 
 
 class Core(Protocol):
@@ -419,44 +460,63 @@ class Core(Protocol):
         """Handle a message from a peer. Malformed or foreign ones are counted and dropped, and never raise."""
 
     def tick(self, elapsed_ms: int, *, beat: bool | None = None) -> None:
-        """Time passed. After a stall of the process the host caps `elapsed_ms` at one election timeout. `beat`: whether
-        a leader's heartbeat is due, for a host that sends those of all its groups together; None: the core decides by
-        the time passed."""
+        """Advance time. After a process stall, the host caps `elapsed_ms` at one election timeout.
+
+        A host that batches the heartbeats of all its groups sets `beat` to say whether a heartbeat is due. With None,
+        the core decides from the elapsed time.
+        """
 
     def propose(self, payload: Payload, crc: int, kind: EntryKind = EntryKind.NORMAL) -> tuple[int, int]:
-        """Append a command and return its (term, index). Raises `NotLeader` (with the known leader) or `Busy`
-        (uncommitted bytes above the bound)."""
+        """Append a command and return its (term, index).
+
+        Raises `NotLeader`, or `Busy` if too many bytes are uncommitted or leadership is being transferred.
+        """
 
     def connection(self, replica: ReplicaId, *, closed: bool) -> None:
-        """The control connection to that replica closed, or is open again. This is a hint and proves nothing."""
+        """Report that the control connection to a replica closed or reopened. This is only a hint."""
 
     def propose_membership(self, change: MembershipChange) -> tuple[int, int]:
-        """Append a configuration and return its (term, index). Raises `NotLeader`, or `MembershipRefused` with the
-        reason: a change is under way, the leader has committed no entry of its own term yet, a new voter has not caught
-        up, an id was used before, no voters are left. If the group has these members already, nothing is appended, and
-        the (term, index) of the configuration in force is returned."""
+        """Append a configuration and return its (term, index).
+
+        If the group already has these members, return the position of the active configuration instead.
+
+        Raises `NotLeader` or `MembershipRefused`. A change is rejected, for example, if another change is in progress,
+        the leader has not committed an entry of its own term, a new voter has not caught up, an ID is reused, or no
+        voter would remain.
+        """
 
     def read(self, token: int) -> None:
-        """Ask for a read index, at the leader or at any other replica. Exactly one answer comes in `Ready.reads`. The
-        read is refused when leadership ends or changes, and at the latest after ten election timeouts. Never raises."""
+        """Request a read index at any replica. This never raises, and exactly one result appears in `Ready.reads`.
+
+        The read is rejected if leadership changes or after ten election timeouts.
+        """
 
     def transfer(self, to: ReplicaId) -> None:
-        """Hand leadership to a voter. Raises `NotLeader` or `TransferRefused`. Done when `status().leader` changes;
-        given up within one election timeout, which `status().transferee` shows."""
+        """Start transferring leadership to a voter. Raises `NotLeader` or `TransferRefused`.
+
+        The transfer is complete when `status().leader` changes. Otherwise the leader abandons it within one election
+        timeout, and `status().transferee` returns to 0.
+        """
 
     def transfer_problem(self, to: ReplicaId) -> str:
-        """Why `transfer(to)` would be refused now, in words; empty when it would not."""
+        """Return the reason why `transfer(to)` would be rejected now, or an empty string."""
 
     def storage(self, *, stalled: bool) -> None:
-        """The host's disk has stalled, or makes progress again. A leader with a stalled disk hands over or steps down,
-        and other replicas with one do not campaign (bug: stalled_leader_stays)."""
+        """Report that the host's disk has stalled or recovered.
+
+        A leader with a stalled disk transfers leadership or steps down. Other replicas with a stalled disk do not
+        campaign (bug: stalled_leader_stays).
+        """
 
     def distrust(self, *, distrusted: bool) -> None:
-        """The state machine's state is wrong, or was rebuilt (D1 compared-digests). The replica avoids leadership as
-        with a stalled disk, but its log remains available to the next leader (X4 sound-log-is-usable)."""
+        """Report that the state machine's state is wrong, or that it has been rebuilt (D1 compared-digests).
+
+        A distrusted replica avoids leadership, as it does with a stalled disk. Its log remains available to the next
+        leader (X4 sound-log-is-usable).
+        """
 
     def wake(self) -> None:
-        """Something happened for which a sleeping group must wake."""
+        """Wake the group if it is quiesced."""
 
     def persisted(self, number: int) -> None: ...
 
@@ -467,14 +527,16 @@ class Core(Protocol):
     def snapshot_sent(self, replica: ReplicaId, meta: SnapshotMeta | None, *, ok: bool) -> None: ...
 
     def compact(self, meta: SnapshotMeta, *, keep_from: int) -> None:
-        """The host holds a durable snapshot `meta`; entries below `keep_from` (<= meta.index + 1) are released."""
+        """Release the entries below `keep_from` (at most `meta.index + 1`), which the durable snapshot covers."""
 
     def ready(self) -> Ready | None:
-        """The next batch of work; None when there is nothing to do."""
+        """Return the next batch of work, or None if there is nothing to do."""
 
     def status(self) -> Status: ...
 
     def observable_state(self) -> tuple[object, ...]:
-        """Stays equal while nothing changes that the group's owner is told of: role, term, leader, readiness, the
-        configuration in force and whether it is committed, sleep, removal, a transfer of leadership. Hosts compare it
-        after every input, for which a whole `status` is too expensive."""
+        """Return a value that changes whenever the group's owner must be notified.
+
+        It covers the role, term, leader, readiness, active configuration and whether it is committed, quiescence,
+        removal and leadership transfer. Hosts compare it after every input, where `status` would be too expensive.
+        """

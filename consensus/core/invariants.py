@@ -1,19 +1,17 @@
-"""The safety properties of consensus, checked from outside over the replicas of one group.
+"""Check the safety properties of consensus by observing the replicas of one group.
 
-Owns: a record of everything seen of a group (leaders, entries, commits), and the comparison of each new status with it.
-Invariant: the cost of a check depends on what is new since the last one, not on the length of the logs. Must not know:
-how a replica works inside.
+The checker records every leader, entry and commit that it sees, and compares each new status with that record. The cost
+of a check depends on what changed since the last check, not on the length of the logs.
 
-Properties of Raft (section 5, figure 3), for `SafetyChecker.check`:
+`SafetyChecker.check` verifies these properties (Raft section 5, figure 3):
 
-* election safety: at most one leader a term;
-* log matching: an entry's (index, term) decides it and all before it;
-* leader completeness: what was committed is in the log of every leader of a later term;
-* state-machine safety: no two replicas ever hold different committed entries at one index;
-* overlapping quorums (section 6): those of a configuration and of the next one in the same log, and those of all
-  configurations in force in logs that hold the last committed one;
-
-and between two starts of a replica neither its term nor its commit index ever falls.
+* Election safety: each term has at most one leader.
+* Log matching: an entry's index and term determine that entry and all earlier entries.
+* Leader completeness: every leader's log contains the entries committed in earlier terms.
+* State-machine safety: replicas never hold different committed entries at the same index.
+* Overlapping quorums (section 6): the quorums of consecutive configurations in a log overlap. So do the quorums of the
+  active configurations of all logs that contain the last committed configuration.
+* A replica's term and commit index never decrease between restarts.
 """
 
 from __future__ import annotations
@@ -28,11 +26,11 @@ from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind, GroupId, ReplicaId, Role, Status
 
 Identity: TypeAlias = tuple[int, int, int]
-"""What tells two entries apart: (term, kind, CRC of the payload)."""
+"""The (term, kind, payload CRC) that distinguishes two entries at the same index."""
 
 
 class CheckedCore(Protocol):
-    """What is looked at: a core, by shape."""
+    """The part of a core's interface that the checker uses."""
 
     @property
     def replica(self) -> ReplicaId: ...
@@ -44,7 +42,7 @@ class CheckedCore(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _InForce:
-    """A configuration and its entry; term 0 where that is not in the log."""
+    """A configuration and the position of its entry. The term is 0 if the entry is not in the log."""
 
     index: int
     term: int
@@ -53,7 +51,7 @@ class _InForce:
 
 @dataclass(slots=True)
 class _Seen:
-    """The state of one replica at the last check. `terms`: those of its log, by index, which survive restarts."""
+    """The state of one replica at the last check. `terms` maps log indexes to terms and is kept across restarts."""
 
     life: object = None
     term: int = 0
@@ -66,16 +64,21 @@ class _Seen:
 
 
 def quorums_overlap(one: Configuration, other: Configuration) -> bool:
-    """Whether each quorum of one configuration shares a member with each quorum of the other. A quorum holds a majority
-    of every electorate, so it is enough if for one pair of electorates all majorities overlap. This follows the
-    definition on purpose, and does not use the arithmetic of `quorum.py` that it is to check."""
+    """Return whether every quorum of one configuration shares a member with every quorum of the other.
+
+    A quorum holds a majority of each set of voters, so it is enough to find one pair of sets whose majorities always
+    overlap. This deliberately avoids `quorum.py`, which is the code being checked.
+    """
     electorates = [[set(part) for part in (each.voters, each.outgoing) if part] for each in (one, other)]
     return any(not _may_split(first, second) for first in electorates[0] for second in electorates[1])
 
 
 def _may_split(one: set[ReplicaId], other: set[ReplicaId]) -> bool:
-    """Whether both sets can have majorities without a common member. Each majority first takes members that are only in
-    its own set; the rest comes from the common members, each of which can be taken once."""
+    """Return whether the two sets can have disjoint majorities.
+
+    Each majority first takes the members that belong only to its own set. It takes the rest from the shared members,
+    and each shared member can be used once.
+    """
     missing = [len(each) // 2 + 1 - len(each - rest) for each, rest in ((one, other), (other, one))]
     return sum(max(0, count) for count in missing) <= len(one & other)
 
@@ -85,7 +88,7 @@ def identity(entry: Entry) -> Identity:
 
 
 class SafetyChecker:
-    """Watches one group. Call `check` after every event; it raises `InvariantViolated` and says what disagrees."""
+    """Checks one group. Call `check` after every event. It raises `InvariantViolated` if a property is broken."""
 
     def __init__(self, group: GroupId = 0) -> None:
         self._group = group
@@ -93,7 +96,7 @@ class SafetyChecker:
         self._leaders: dict[int, ReplicaId] = {}
         """term -> the replica that was seen leading it."""
         self._entries: dict[tuple[int, int], tuple[int, Identity]] = {}
-        """(index, term) -> (term of the entry before, identity), of every entry ever seen in a log."""
+        """Maps the (index, term) of every entry ever seen to (the previous entry's term, the entry's identity)."""
         self._committed: dict[int, tuple[Identity, int]] = {}
         """index -> (identity, the lowest term in which it was seen committed)."""
         self._origin: Configuration | None = None
@@ -102,11 +105,11 @@ class SafetyChecker:
         """The last configuration seen committed."""
 
     def check(self, replicas: Iterable[CheckedCore]) -> None:
-        """Compare all replicas that run now with what was seen before."""
+        """Compare all running replicas with the recorded history."""
         self.check_pictures([(replica, replica.status()) for replica in replicas])
 
     def check_pictures(self, pictures: Sequence[tuple[CheckedCore, Status]]) -> None:
-        """As `check`, for a caller that has each replica's present status already."""
+        """Do the same as `check`, for a caller that already has each replica's current status."""
         for replica, status in pictures:
             seen = self._seen.setdefault(replica.replica, _Seen())
             self._check_monotonic(replica, status, seen)
@@ -118,8 +121,11 @@ class SafetyChecker:
             self._check_configuration(replica, status)
 
     def overruled(self, index: int, term: int, commit_index: int) -> bool:
-        """Whether the entry of that term at `index` can never be committed: another entry is committed in its place, or
-        one of a later term before it, and terms never fall along a log. `commit_index`: the highest seen."""
+        """Return whether the entry of that term at `index` can never commit.
+
+        This is so if a different entry is committed at that index. It is also so if an entry of a later term is
+        committed before it, because terms never decrease along a log. `commit_index` is the highest commit index seen.
+        """
         known = self._committed.get(min(index, commit_index))
         return known is not None and (known[0][0] != term if index <= commit_index else known[0][0] > term)
 
@@ -142,20 +148,23 @@ class SafetyChecker:
             raise self._fail(replica, f"applied {status.applied_index}, committed only {status.commit_index}")
 
     def _check_leader(self, replica: CheckedCore, status: Status) -> None:
-        """Election safety."""
+        """Check election safety."""
         if status.role is Role.LEADER:
             known = self._leaders.setdefault(status.term, replica.replica)
             if known != replica.replica:
                 raise self._fail(replica, f"leads term {status.term}, as replica {known} did")
 
     def _check_log(self, replica: CheckedCore, status: Status, seen: _Seen) -> None:
-        """Log matching. It is enough to check that (index, term) determines the entry and the term of the one before:
-        by induction it then determines all entries before."""
+        """Check log matching.
+
+        It is enough that an index and term determine the entry and the previous entry's term. By induction, they then
+        determine all earlier entries.
+        """
         terms = seen.terms
         for index in range(status.last_index + 1, seen.last_index + 1):
             terms.pop(index, None)
         seen.last_index = status.last_index
-        # Go down until an entry that was seen before: if anything below it had changed, that entry would differ, too.
+        # Scan backwards to the first entry seen before. If an earlier entry had changed, that entry would differ too.
         for index in range(status.last_index, status.first_index - 1, -1):
             entry = replica.entry(index)
             if entry is None:
@@ -175,7 +184,7 @@ class SafetyChecker:
                 )
 
     def _check_commits(self, replica: CheckedCore, status: Status, seen: _Seen) -> None:
-        """State-machine safety."""
+        """Check state-machine safety."""
         for index in range(max(seen.commit_index + 1, status.first_index), status.commit_index + 1):
             entry = replica.entry(index)
             if entry is None:
@@ -189,7 +198,7 @@ class SafetyChecker:
         seen.commit_index = status.commit_index
 
     def _check_completeness(self, replica: CheckedCore, status: Status) -> None:
-        """Leader completeness, checked once for each leader's term."""
+        """Check leader completeness, once per leader and term."""
         seen = self._seen[replica.replica]
         if status.role is not Role.LEADER or seen.led_term == status.term:
             return
@@ -202,8 +211,7 @@ class SafetyChecker:
                 raise self._fail(replica, f"leads term {status.term} without entry {index}, committed in term {term}")
 
     def _check_configuration(self, replica: CheckedCore, status: Status) -> None:
-        """Joint consensus: no two configurations that can decide at the same time have quorums without a common
-        member."""
+        """Check that any two configurations that can make decisions at the same time have overlapping quorums."""
         if status.configuration is None:
             return
         seen = self._seen[replica.replica]
@@ -229,7 +237,7 @@ class SafetyChecker:
         return self._settled is None or one.index > self._settled.index
 
     def _configuration_before(self, replica: CheckedCore, status: Status, index: int) -> _InForce | None:
-        """The last configuration below `index` in the same log; None if it can't be known."""
+        """Return the last configuration below `index` in the same log, or None if it cannot be determined."""
         for below in range(index - 1, status.first_index - 1, -1):
             entry = replica.entry(below)
             if entry is not None and entry.kind is EntryKind.CONFIGURATION:

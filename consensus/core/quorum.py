@@ -1,9 +1,10 @@
-"""Arithmetic of majorities, and nothing else.
+"""Compute majorities for elections and commits.
 
-Owns: what a quorum is, of a set of voters and of a configuration. A joint configuration has two electorates, and its
-decisions need a majority of each (Raft section 6). Invariants: the functions are pure, and compute everything from
-scratch: another system updated a sorted list of match indexes step by step, and committed without a quorum (bug:
-leader_commits_alone). Must not know: roles, messages, logs.
+An electorate is a set of voters. A joint configuration has two electorates, the old and the new voters, and each
+decision needs a majority of both (Raft section 6).
+
+The functions are pure and compute everything from scratch. Another system updated a sorted list of match indexes
+incrementally, and committed without a quorum as a result (bug: leader_commits_alone).
 """
 
 from __future__ import annotations
@@ -22,21 +23,24 @@ class VoteOutcome(IntEnum):
 
 
 def majority(voters: int) -> int:
-    """The smallest number of voters of which any two groups share a member. `voters` is a count, at least 1."""
+    """Return the size of the smallest majority of `voters` voters. `voters` must be at least 1."""
     if voters < 1:
         raise InvariantViolated(f"a quorum needs at least one voter, not {voters}")
     return voters // 2 + 1
 
 
 def quorum_index(matches: Sequence[int]) -> int:
-    """The highest index that a majority has reached; `matches` holds one index a voter, in any order."""
+    """Return the highest index that a majority has reached, given one index per voter. [9, 4, 7] gives 7."""
     needed = majority(len(matches))
     return sorted(matches, reverse=True)[needed - 1]
 
 
 def vote_outcome(voters: Collection[int], *, granted: Collection[int], refused: Collection[int]) -> VoteOutcome:
-    """State of an election among `voters`; answers of others don't count. A voter that both refused and granted counts
-    as granted: it may grant a vote that it refused before, but never takes one back."""
+    """Return the state of an election among `voters`, ignoring responses from other replicas.
+
+    A voter that both refused and granted counts as granted. A voter may grant a vote that it refused earlier, but it
+    never withdraws a vote.
+    """
     needed = majority(len(voters))
     yes = sum(1 for voter in voters if voter in granted)
     if yes >= needed:
@@ -47,16 +51,16 @@ def vote_outcome(voters: Collection[int], *, granted: Collection[int], refused: 
     return VoteOutcome.PENDING
 
 
-# --- of a configuration ---------------------------------------------------------------------------------------------
+# --- quorums of a configuration -------------------------------------------------------------------------------------
 
 
 def electorates(configuration: Configuration) -> tuple[tuple[ReplicaId, ...], ...]:
-    """The sets of voters of which each must agree."""
+    """Return the sets of voters that must each supply a majority."""
     return (configuration.voters, configuration.outgoing) if configuration.outgoing else (configuration.voters,)
 
 
 def has_quorum(configuration: Configuration, members: Collection[ReplicaId]) -> bool:
-    """Whether `members` hold a majority of every electorate; learners and strangers among them don't count."""
+    """Return whether `members` include a majority of every electorate. Non-voters do not count."""
     return all(
         sum(1 for voter in voters if voter in members) >= majority(len(voters)) for voters in electorates(configuration)
     )
@@ -65,7 +69,7 @@ def has_quorum(configuration: Configuration, members: Collection[ReplicaId]) -> 
 def election_outcome(
     configuration: Configuration, *, granted: Collection[ReplicaId], refused: Collection[ReplicaId]
 ) -> VoteOutcome:
-    """State of an election: won when every electorate is, lost when one is."""
+    """Return the state of an election. It is won if won in every electorate, and lost if lost in any."""
     outcomes = [vote_outcome(voters, granted=granted, refused=refused) for voters in electorates(configuration)]
     if VoteOutcome.LOST in outcomes:
         return VoteOutcome.LOST
@@ -73,5 +77,9 @@ def election_outcome(
 
 
 def committed_index(configuration: Configuration, matches: Mapping[ReplicaId, int]) -> int:
-    """The highest index that a majority of every electorate has reached; voters missing in `matches` count as 0."""
+    """Return the highest index that a majority of every electorate has reached. Missing voters count as index 0.
+
+    Example: replicas 1 to 5 have reached [9, 8, 5, 4, 2]. The old voters {1, 2, 3} have a majority at 8 and the new
+    voters {3, 4, 5} at 4, so the result is 4.
+    """
     return min(quorum_index([matches.get(voter, 0) for voter in voters]) for voters in electorates(configuration))

@@ -15,7 +15,7 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Acceptor:
-    """All requests are of the current ballot: the core has adopted a higher one, and rejected a lower one."""
+    """Handles only requests of the current ballot. The core adopts higher ballots and rejects lower ones first."""
 
     __slots__ = ("_commit", "_durability", "_send_snapshot", "_sending_snapshot", "_snapshot_failed", "_state")
 
@@ -31,10 +31,10 @@ class Acceptor:
     def role_changed(self) -> None:
         self._sending_snapshot = False
         self._snapshot_failed = False
-        """The transfer is not repeated, so that the proposer gives up and another one can try."""
+        """A failed snapshot transfer is not retried, so that the proposer gives up and another proposer can try."""
 
     def handle_prepare(self, prepare: Prepare) -> bool:
-        """Returns whether the ballot is promised to the sender."""
+        """Respond to a `Prepare`, and return whether the ballot was promised to the sender."""
         state = self._state
         granted = self._may_promise(prepare.sender)
         if granted:
@@ -58,8 +58,10 @@ class Acceptor:
         return state.vote in (0, proposer) and state.leader in (0, proposer) and not state.forgetful
 
     def handle_fetch(self, fetch: Fetch) -> None:
-        """Send the entries after the requested position. If the logs differ there, name the highest position at which
-        they can be equal instead."""
+        """Send the entries after the requested position.
+
+        If the logs differ at that position, send the highest position at which they can match instead.
+        """
         state, log = self._state, self._state.log
         if state.vote != fetch.sender or state.leader or state.forgetful:
             state.drop("stale_fetch")
@@ -84,7 +86,7 @@ class Acceptor:
         )
 
     def _offer_snapshot(self, proposer: ReplicaId) -> None:
-        """The entries that the proposer lacks are compacted."""
+        """Send a snapshot, because the entries that the proposer lacks have been compacted."""
         if not self._sending_snapshot and not self._snapshot_failed:
             self._sending_snapshot = True
             self._send_snapshot(proposer)

@@ -1,8 +1,8 @@
-"""Ballots, and the order of logs.
+"""Number Paxos ballots and compare logs.
 
-A ballot is `round * 1000 + replica id % 1000`, so that 3002 reads as round 3 of replica 2. It is stored and sent as the
-term. Proposers of the same round have different ballots, and the higher one wins instead of splitting the vote. Safety
-does not depend on that: an acceptor promises each ballot to one proposer only (X1 durable-promises).
+A ballot is `round * 1000 + replica id % 1000`, so 3002 is round 3 of replica 2. It is stored and sent as the term.
+Proposers of the same round have different ballots, and the higher ballot wins instead of splitting the vote. Safety
+does not depend on this, because an acceptor promises each ballot to only one proposer (X1 durable-promises).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Rank: TypeAlias = tuple[int, int]
 
 
 def next_ballot(promised: int, proposer: ReplicaId) -> int:
-    """The proposer's ballot in the round after `promised`."""
+    """Return the proposer's ballot in the round after `promised`."""
     return (promised // BALLOTS_PER_ROUND + 1) * BALLOTS_PER_ROUND + proposer % BALLOTS_PER_ROUND
 
 
@@ -26,6 +26,10 @@ def owns(replica: ReplicaId, ballot: int) -> bool:
 
 
 def rank(log: Log | Promise) -> Rank:
-    """Orders logs by the ballot of their last entry, then by length. A leader's first entry accepts the entire prefix
-    before it, so the last entry's ballot is the one in which the log was accepted."""
+    """Return a key that orders logs by the ballot of their last entry, and then by length.
+
+    Accepting a leader's first entry also accepts every entry before it. The last entry's ballot is therefore the ballot
+    in which the entire log was accepted. For example, a log that ends at entry 5 of ballot 2003 ranks above a log that
+    ends at entry 9 of ballot 1001.
+    """
     return log.last_term, log.last_index

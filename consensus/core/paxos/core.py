@@ -22,7 +22,7 @@ from paramserver.consensus.core.replica.core import ReplicaCore
 
 
 class PaxosCore(ReplicaCore[Proposer]):
-    """The `Core` of `core/interface.py` by Multi-Paxos. Its terms are ballots."""
+    """The Multi-Paxos implementation of `interface.Core`. Its terms are ballots."""
 
     _acceptor: Acceptor
 
@@ -34,13 +34,13 @@ class PaxosCore(ReplicaCore[Proposer]):
         return Proposer(state, durability, commit, random, self._role_changed, leadership_confirmed, may_lead)
 
     def _from_leader(self, message: AnyMessage) -> bool:
-        """Acceptors also send entries and snapshots, to the proposer of their ballot."""
+        """Return whether the leader sent the message. In Paxos, acceptors also send entries and snapshots."""
         if isinstance(message, SnapshotOffer):
             return owns(message.sender, message.term) and not self._proposed(message.term)
         return not isinstance(message, Suffix) and super()._from_leader(message)
 
     def _proposed(self, ballot: int) -> bool:
-        """Whether this replica prepared that ballot, which is current and has no leader."""
+        """Return whether `ballot` is the current ballot, was prepared by this replica, and has no leader yet."""
         state = self._state
         return (state.term, state.vote, state.leader) == (ballot, state.me, 0)
 

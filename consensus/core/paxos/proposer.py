@@ -1,8 +1,12 @@
-"""A Paxos proposer in phase 1: it collects promises, recovers the best log among them, and then leads.
+"""Run Paxos phase 1 as a proposer: collect promises, recover the best promised log, and then lead.
 
-Invariant: it leads only when a quorum of its log's configuration has promised its ballot, and none of those promises
-names a better log than its own (X2 recover-before-leading). Fetched entries can change the configuration, so the
-promises are counted again after each of them.
+Invariant: the proposer leads only when a quorum has promised its ballot and no log in that quorum is better than its
+own (X2 recover-before-leading). A log is better if its last entry has a higher ballot, or the same ballot and a higher
+index. Fetched entries can change the configuration, so the proposer recounts the promises after each fetch.
+
+Example with three voters: replica 2 prepares ballot 3002, and its log ends at entry 7 of ballot 1001. Replica 3
+promises with a log that ends at entry 9 of ballot 1001. Entries 8 and 9 may have been chosen, so replica 2 fetches them
+before it leads. The acceptor that supplies the entries is called the donor.
 
 The pre-vote is shared with Raft. It only chooses which replica proposes, and safety does not depend on it.
 """
@@ -55,10 +59,11 @@ class Proposer(Election):
         self._prepared_ms = 0
         """Time since the last `Prepare` was sent."""
         self._deferred_ms: int | None = None
-        """Time since this replica first refused a pre-vote for its older log. None: it has not since it last heard
-        from a leader or a proposer."""
+        """The time since this replica first rejected a pre-vote because the sender's log was older. None if that has
+        not happened since the last message from a leader or proposer.
+        """
         self._proposer_alive = False
-        """It promised another replica's ballot, and its timer has not expired since that replica's last `Prepare`."""
+        """True if this replica promised another replica's ballot and has not timed out since the last `Prepare`."""
 
     def is_foreign(self, message: AnyMessage) -> bool:
         return isinstance(message, VoteRequest | VoteResponse) and not message.pre
@@ -73,7 +78,10 @@ class Proposer(Election):
     # --- which replica proposes -------------------------------------------------------------------------------------
 
     def _supports(self, request: VoteRequest) -> bool:
-        """A proposer with an older log must fetch entries, so this replica first tries to lead itself."""
+        """Support a sender with an older log only after a delay, during which this replica tries to lead instead.
+
+        This avoids the fetch that the sender would need.
+        """
         state = self._state
         if self._up_to_date(request):
             return True
@@ -86,13 +94,13 @@ class Proposer(Election):
         return self._deferred_ms >= state.config.recover_after_ms
 
     def retry_refused_pre_vote(self) -> None:
-        """An acceptor that refused an older log grants it after `recover_after_ms`."""
+        """Retry soon, because an acceptor that rejected an older log accepts it after `recover_after_ms`."""
         if self._state.role is Role.PRE_CANDIDATE:
             self._deadline_ms = min(self._deadline_ms, self._elapsed_ms + self._state.config.election_timeout_ms)
         super().retry_refused_pre_vote()
 
     def promised(self) -> None:
-        """This replica's acceptor granted a `Prepare`: wait for that proposer."""
+        """Restart the election timer to give time to the proposer whose `Prepare` this replica just granted."""
         if not self._state.leader:
             self._proposer_alive, self._deferred_ms = True, None
             self._restart_timer()
@@ -104,7 +112,8 @@ class Proposer(Election):
     def campaign(self) -> None:
         self._proposer_alive = False
         if self._state.role is Role.CANDIDATE:
-            self.become_follower(self._state.term, 0)  # Otherwise it would stay one if it may not campaign any more.
+            # Otherwise a replica that may no longer campaign would remain a candidate.
+            self.become_follower(self._state.term, 0)
         super().campaign()
 
     # --- prepare ----------------------------------------------------------------------------------------------------
@@ -191,13 +200,19 @@ class Proposer(Election):
         return self._is_sufficient(rank(self._state.log))
 
     def _is_sufficient(self, log_rank: tuple[int, int]) -> bool:
-        """Whether a quorum has promised logs that are no better than such a log. Then it holds every chosen entry."""
+        """Return whether a log of this rank holds every chosen entry.
+
+        It does if a quorum of acceptors has promised with logs that are no better.
+        """
         ahead = {acceptor for acceptor, promise in self._promises.items() if rank(promise) > log_rank}
         return has_quorum(self._state.membership.configuration, self._votes_received - ahead)
 
     def _donor(self) -> Promise | None:
-        """The best sufficient log, preferably of an acceptor that has not failed. A log that is merely better than this
-        one does not qualify, because it may contradict a chosen entry."""
+        """Return the promise with the best sufficient log, preferring acceptors that have not failed as donors.
+
+        A log that is better than the local log but not sufficient may contradict a chosen entry, so it does not
+        qualify.
+        """
         own = rank(self._state.log)
         ahead = (one for one in self._promises.values() if rank(one) > own and self._is_sufficient(rank(one)))
         return max(ahead, key=lambda one: (one.sender not in self._failed_donors, rank(one)), default=None)
@@ -218,7 +233,7 @@ class Proposer(Election):
         self._log_changed(recovery)
 
     def snapshot_taken(self) -> None:
-        """An acceptor's snapshot has arrived, and the log covers it."""
+        """Continue the recovery after an acceptor's snapshot has been added to the log."""
         if self._state.role is Role.CANDIDATE and self._recovery is not None:
             self._recovery.matched(self._commit.index)
             self._log_changed(self._recovery)

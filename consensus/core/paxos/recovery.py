@@ -31,20 +31,21 @@ class LogRecovery:
         self._durability = durability
         self._commit = commit
         self.promise = promise
-        """The donor's."""
+        """The donor's promise."""
         self._matched = False
         self._move_to(state.log.last_index)
 
     def _move_to(self, index: int) -> None:
         self._index = index
-        """The logs are equal up to here if `_matched`, and otherwise at most up to here."""
+        """If `_matched` is set, the logs are equal up to this index. Otherwise it is an upper limit on the match."""
         self.stalled_ms = 0
         """Time since the last progress."""
         self._wait_ms = 0
         self._retry_ms = self._state.config.nudge_ms
 
     def is_source(self, message: Promise | Suffix) -> bool:
-        """Whether the message is from the donor's incarnation that promised. A restart can leave another log."""
+        """Return whether the donor sent the message without restarting since its promise, which could change its
+        log."""
         return (message.sender, message.incarnation) == (self.promise.sender, self.promise.incarnation)
 
     def tick(self, elapsed_ms: int) -> None:
@@ -58,7 +59,7 @@ class LogRecovery:
             return
         self._wait_ms = self._retry_ms
         self._retry_ms = min(2 * self._retry_ms, 4 * state.config.election_timeout_ms)
-        # Committed entries are in the donor's log too, and only those can be compacted here.
+        # The donor's log also has every committed entry, and this replica compacts only committed entries.
         self._index = max(self._index, self._commit.index)
         self._durability.send(
             Fetch(
@@ -72,7 +73,7 @@ class LogRecovery:
         )
 
     def handle_suffix(self, suffix: Suffix) -> None:
-        """A duplicate moves nothing, so it causes no further request."""
+        """Merge the donor's entries, or move back if the logs differ. A duplicate triggers no new request."""
         log, previous = self._state.log, suffix.previous_index
         if log.term(previous) == suffix.previous_term:
             end = previous + len(suffix.entries)
@@ -83,7 +84,7 @@ class LogRecovery:
             self._move_to(index)
 
     def matched(self, index: int) -> None:
-        """This log equals the donor's up to `index`."""
+        """Record that this log equals the donor's log up to `index`."""
         if not self._matched or index > self._index:
             self._matched = True
             self._move_to(index)

@@ -1,4 +1,4 @@
-"""Raft: only a replica whose log is up to date can win an election. The rest is in `core/replica`."""
+"""The Raft election, which only a replica with an up-to-date log can win. `core/replica` holds the rest of Raft."""
 
 from paramserver.consensus.core.raft.core import RaftCore
 from paramserver.consensus.core.replica.config import RaftConfig

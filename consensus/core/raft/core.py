@@ -1,4 +1,10 @@
-"""A replica that elects its leader by Raft."""
+"""A replica that elects its leader by Raft.
+
+A voter supports only a candidate whose log is at least as up to date as its own (section 5.4.1), so entries flow only
+from a leader. The only sufficient log may belong to a distrusted replica, whose state machine is known to be wrong.
+That replica must win although it cannot serve. It then replicates its log and transfers leadership (X4
+sound-log-is-usable).
+"""
 
 from __future__ import annotations
 
@@ -17,18 +23,14 @@ from paramserver.consensus.core.interface import (
 from paramserver.consensus.core.replica.core import ReplicaCore
 from paramserver.consensus.core.replica.election import Election
 
-# Raft's election: a voter supports only a candidate whose log is at least as up to date as its own (section 5.4.1).
-#
-# Entries therefore flow only from a leader. If the only sufficient log belongs to a replica whose state is distrusted,
-# that replica must win although it cannot serve. It then replicates its log and transfers leadership (X4
-# sound-log-is-usable).
-
 _OF_PAXOS = frozenset({Prepare, Promise, Fetch, Suffix})
 
 
 class RaftElection(Election):
     _needed = False
-    """Since it last campaigned or heard from a leader, this replica refused a pre-vote only because of its own log."""
+    """True if this replica rejected a pre-vote only because its own log was newer. A campaign or a message from a
+    leader resets it.
+    """
 
     def is_foreign(self, message: AnyMessage) -> bool:
         return type(message) in _OF_PAXOS
@@ -59,8 +61,10 @@ class RaftElection(Election):
         super().on_leader_message(leader, lately=lately)
 
     def handle_vote_request(self, request: VoteRequest) -> None:
-        """The request is of the current term: `ReplicaCore._follow_term` has adopted a higher one, or dropped the
-        request because a leader is alive."""
+        """Grant or reject a vote in the current term.
+
+        `ReplicaCore._follow_term` has already adopted a higher term, or dropped the request if a leader is alive.
+        """
         state = self._state
         free = state.vote == request.sender or (state.vote == 0 and state.leader == 0)
         granted = free and self._remembers() and self._up_to_date(request)
@@ -71,7 +75,7 @@ class RaftElection(Election):
 
 
 class RaftCore(ReplicaCore[RaftElection]):
-    """The `Core` of `core/interface.py` by Raft."""
+    """The Raft implementation of `interface.Core`."""
 
     def _make_election(
         self, random: Randomness, leadership_confirmed: Callable[[], bool], may_lead: Callable[[], bool]

@@ -1,7 +1,7 @@
-"""Which messages are handled at all.
+"""Validate incoming messages before the core handles them.
 
-Owns: the checks of incoming messages. Invariant: a message that no correct member sends, or that a stranger may not
-send, is dropped and counted; it changes nothing, and never raises. Must not know: what a good message does.
+The core drops and counts a message that no correct member would send, or that a non-member may not send. Such a message
+never changes the state and never raises.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ _OF_A_LEADER_OR_CANDIDATE = (
     Fetch,
     Heartbeat,
     Prepare,
-    Promise,  # Fetching can temporarily return a proposer to a configuration from before its donor joined.
+    # While a proposer fetches entries, it can briefly use a configuration that does not contain the sender yet.
+    Promise,
     ReadResponse,
     RejoinResponse,
     Removed,
@@ -49,7 +50,7 @@ _OF_A_LEADER_OR_CANDIDATE = (
 
 
 def refusal(state: ReplicaState, message: AnyMessage, *, commit_index: int) -> str:
-    """Why a message is dropped, as the name under which it is counted; empty if it is to be handled."""
+    """Return the name of the counter under which the message is dropped, or an empty string to accept it."""
     if not isinstance(message, Message):
         return "not_a_message"
     if message.to != state.me:
@@ -63,8 +64,8 @@ def refusal(state: ReplicaState, message: AnyMessage, *, commit_index: int) -> s
         if standing is MemberStatus.REMOVED and not _finishes(state, message):
             return FROM_REMOVED
         if standing is MemberStatus.UNKNOWN and not isinstance(message, _OF_A_LEADER_OR_CANDIDATE):
-            # Only members are asked anything, so only they answer. But a leader or candidate may have become a member
-            # after the end of this log.
+            # Requests go only to members, so only members send responses. A leader or candidate, however, may have
+            # joined through an entry that this log does not have yet.
             return "from_stranger"
     if not 0 < message.term < TERM_MAX:
         return "bad_term"
@@ -78,13 +79,13 @@ def refusal(state: ReplicaState, message: AnyMessage, *, commit_index: int) -> s
 
 
 def _finishes(state: ReplicaState, message: Message) -> bool:
-    """Whether the message is from a leader that was removed and still hands over, in the term that it leads. The other
-    members know already that it was removed."""
+    """Return whether the sender is the current term's leader, which is still transferring leadership after its
+    removal."""
     return message.sender == state.leader and message.term == state.term
 
 
 def _plausible(message: AnyMessage) -> bool:
-    """Whether indexes and terms are within bounds, so that adding them can't overflow on the wire or on disk."""
+    """Return whether all indexes and terms are in range, so that they cannot overflow on the wire or on disk."""
     match message:
         case VoteRequest() | Promise():
             return 0 <= message.last_index < INDEX_MAX and 0 <= message.last_term <= message.term
@@ -123,7 +124,7 @@ def _append_refusal(request: AppendRequest) -> str:
         return ""
     if not follow_on(entries, previous_index=request.previous_index, previous_term=request.previous_term):
         return "bad_entries"
-    # Terms never fall, so the last one is the highest.
+    # Terms never decrease along a log, so the last entry has the highest term.
     if entries[-1].term > request.term:
         return "bad_entries"
     if any(entry.kind is EntryKind.CONFIGURATION and not _is_configuration(entry) for entry in entries):
@@ -132,7 +133,7 @@ def _append_refusal(request: AppendRequest) -> str:
 
 
 def _is_configuration(entry: Entry) -> bool:
-    """Whether the payload decodes. It must before the entry is appended, because a configuration takes effect then."""
+    """Return whether the payload decodes. A configuration takes effect when appended, so this is checked first."""
     try:
         decode_configuration(entry.payload)
     except ValueError:

@@ -1,8 +1,6 @@
-"""Which entries are committed, and which of them were handed out to be applied.
+"""Track which log entries are committed, handed to the host, and applied.
 
-Owns: the commit index, the index up to which entries were handed out, the applied index. Invariants: applied <= handed
-out <= min(commit, flushed), none of them ever falls, and a leader commits by counting only entries of its own term.
-Must not know: peers, messages, elections.
+Invariant: applied <= handed out <= min(committed, flushed). The commit, handed-out and applied indexes never decrease.
 """
 
 from __future__ import annotations
@@ -16,8 +14,15 @@ from paramserver.consensus.core.replica.log import Log
 
 
 def may_commit_by_counting(entry_term: int | None, *, leader_term: int) -> bool:
-    """Only entries of the leader's own term commit by counting replicas; older ones commit along with them
-    (Raft section 5.4.2, figure 8; bug: commit_older_terms)."""
+    """Return whether the leader may commit an entry because a majority holds it.
+
+    Only entries of the leader's own term commit this way. Older entries commit along with them (Raft section 5.4.2,
+    figure 8; bug: commit_older_terms).
+
+    Example with three voters: A leads term 4 and has copied entry 2 of term 2 to B. C holds a different entry 2, of
+    term 3. If A crashes now, B can elect C, which overwrites entry 2, so A must not commit it yet. Once B also holds
+    A's entry 3 of term 4, C cannot win, and entries 2 and 3 commit together.
+    """
     return entry_term == leader_term
 
 
@@ -29,10 +34,10 @@ class Commit:
         self.index = max(commit_index, log.snapshot_index)
         self.handed_out = self.applied = log.snapshot_index
         self.installing: SnapshotMeta | None = None
-        """The snapshot that is being loaded into the state machine; no entries are handed out meanwhile."""
+        """The snapshot that the state machine is loading. No entries are handed out during the load."""
 
     def advance_to(self, index: int) -> bool:
-        """A leader said that everything up to `index`, all of which this log holds, is committed."""
+        """Raise the commit index to `index`, which must be in the log. Return True if the commit index increased."""
         if index <= self.index:
             return False
         if index > self._log.last_index:
@@ -41,8 +46,10 @@ class Commit:
         return True
 
     def count(self, configuration: Configuration, matches: Mapping[ReplicaId, int], *, leader_term: int) -> bool:
-        """Commit what a majority holds; True when the commit index rose. `matches`: up to which index each member,
-        this leader too, holds the log durably. Only voters count."""
+        """Commit the entries that a majority of voters holds. Return True if the commit index increased.
+
+        `matches` maps each member, including this leader, to the last index that the member holds durably.
+        """
         index = committed_index(configuration, matches)
         if index <= self.index or not may_commit_by_counting(self._log.term(index), leader_term=leader_term):
             return False
@@ -54,7 +61,8 @@ class Commit:
         return self.installing is None and self.handed_out < min(self.index, self._log.flushed)
 
     def hand_out(self, *, bytes_max: int) -> tuple[Entry, ...]:
-        """The next entries to be applied: committed, and durable on this replica (S3 acknowledged-is-applied)."""
+        """Return the next entries to apply, which are both committed and locally durable (S3
+        acknowledged-is-applied)."""
         if not self.to_hand_out():
             return ()
         last = min(self.index, self._log.flushed)
@@ -68,13 +76,13 @@ class Commit:
         self.applied = max(self.applied, index)
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """The log was replaced by a snapshot."""
+        """Record that a snapshot replaced the log."""
         self.index = max(self.index, meta.index)
         self.handed_out = meta.index
         self.installing = meta
 
     def installed(self, meta: SnapshotMeta) -> None:
-        """The state machine holds the snapshot. The report is ignored if a later snapshot has replaced it."""
+        """Record that the state machine has loaded the snapshot, unless a later snapshot has superseded it."""
         if self.installing is not None and meta.index == self.installing.index:
             self.installing = None
             self.applied = meta.index

@@ -1,7 +1,4 @@
-"""Times and limits of one replica, under either protocol.
-
-Owns: names, units, defaults, and which combinations make sense. Must not know: what they are used for elsewhere.
-"""
+"""The timeouts and limits of one replica under either protocol, with their defaults and validation."""
 
 from __future__ import annotations
 
@@ -14,24 +11,25 @@ MIB = 1024 * 1024
 TERM_MAX = 2**63
 """Messages with this term or a higher one are dropped: no correct replica ever gets there."""
 INDEX_MAX = 2**63
-"""The same for indexes."""
+"""Messages with this index or a higher one are dropped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """All replicas of a group should have the same times (C1 timing)."""
+    """The options of a replica. All replicas of a group should use the same timeouts (C1 timing)."""
 
     heartbeat_ms: int = 50
     """A leader sends heartbeats this often."""
     election_timeout_ms: int = 300
-    """A follower that heard nothing from its leader for at least this long may campaign; until then it refuses votes to
-    others. A leader that a majority has not answered for this long steps down."""
+    """A follower may campaign after this long without a message from its leader. Until then it rejects other
+    candidates. A leader steps down after this long without responses from a majority.
+    """
     election_spread_ms: int = 150
     """The timeout is drawn from [election_timeout_ms, election_timeout_ms + election_spread_ms)."""
     place_delay_ms: int = 150
-    """Added to the timeout for each place in the configuration, so that the preferred leader campaigns first."""
+    """The extra timeout per position in the list of voters, so that the preferred leader campaigns first."""
     hint_delay_ms: int = 25
-    """After the leader's connection closed: wait this long for each place before campaigning."""
+    """The delay per position in the list of voters before campaigning after the leader's connection closes."""
     hint_retry_ms_min: int = 10
     hint_retry_ms_max: int = 20
     """A refused pre-vote is repeated after a time in [min, max] while the leader's connection stays closed."""
@@ -39,51 +37,55 @@ class RaftConfig:
     """Paxos only. An acceptor refuses the pre-vote of a proposer with an older log for this long and campaigns itself,
     so that an ordinary failover fetches no entries. 0: it never refuses for that reason."""
     announce_ms: int = 0
-    """A peer to which no entries are sent is told of a commit after this long, at the next tick. 0: at once, which
-    costs two more messages for each commit and peer while few commands are in flight. Heartbeats carry the commit
-    index, too. After a stream of entries the wait is longer (`replication.STREAK`)."""
+    """A peer that receives no new entries is told of a commit at the first tick after this delay.
+
+    0 announces immediately, which costs two extra messages per commit and peer while few commands are in flight.
+    Heartbeats also carry the commit index. The delay is longer after a stream of entries (`replication.STREAK`).
+    """
     nudge_ms: int = 150
     """When a peer has not answered for this long, the leader sends an empty request after the last entry it sent, to
     learn whether the entries arrived."""
     inflight_messages_max: int = 64
-    """Unanswered append requests to one peer; at the bound the leader waits for answers."""
+    """The maximum number of unacknowledged append requests to one peer."""
     inflight_bytes_max: int = 16 * MIB
-    """Unanswered payload to one peer; at or above the bound the leader waits for answers. One message may exceed it."""
+    """The leader stops sending to a peer at this many unacknowledged payload bytes. One message may exceed the limit.
+    """
     inflight_stored_bytes_max: int = 8 * MIB
-    """The same for entries whose payload is read back from the log on disk, because that takes additional memory for
-    each peer."""
+    """Replaces `inflight_bytes_max` for payloads that are read back from disk, which need extra memory per peer."""
     unloaded_after_bytes: int = 32 * MIB
-    """A leader keeps the newest payload of its log in memory, up to this many bytes, for members that answer and lack
-    it. Applied entries that are older, or that all those members hold, are only in the log on disk; so are all applied
-    entries of a follower. 0: a leader keeps none."""
+    """How many bytes of its newest applied payloads a leader keeps in memory for responsive members that lack them.
+
+    All other applied payloads, including all of a follower's, are only on disk. With 0, a leader keeps none.
+    """
     append_bytes_max: int = 4 * MIB
-    """Payload of one append request. A single larger entry goes alone."""
+    """The payload limit of one append request. A larger entry is sent alone."""
     probe_bytes_max: int = 64 * 1024
-    """Payload of an append request to a peer whose log is not known yet; it may be nothing."""
+    """The payload limit of a probe, which is a request to a peer whose log is not known yet. It may be 0."""
     persist_bytes_max: int = 8 * MIB
-    """Payload of `Ready.entries`. A single larger entry goes alone; the rest comes in the next `Ready`."""
+    """The payload limit of `Ready.entries`. A larger entry is returned alone."""
     committed_bytes_max: int = 8 * MIB
-    """Payload of `Ready.committed`. A single larger entry goes alone; the rest comes in the next `Ready`."""
+    """The payload limit of `Ready.committed`. A larger entry is returned alone."""
     uncommitted_bytes_max: int = 256 * MIB
-    """Uncommitted payload that a leader holds, that of earlier terms included; above it proposals get `Busy`. A single
-    larger proposal is taken when nothing else is uncommitted."""
+    """The limit on a leader's uncommitted payload, including earlier terms. Proposals beyond it raise `Busy`. A larger
+    proposal is accepted if nothing else is uncommitted.
+    """
     quiesce_after_ms: int = 0
-    """A leader stops its heartbeats when the group was idle for this long and every member holds all entries, all of
-    them committed; 0: never. Needs a host that watches the nodes on behalf of sleeping groups."""
+    """A leader stops its heartbeats after the group has been idle for this long, if all entries are committed and on
+    every member. 0 disables this. The host must monitor the nodes on behalf of sleeping groups.
+    """
     reads_max: int = 4096
-    """Reads that wait to be confirmed, those from other replicas included; further ones are refused."""
+    """The maximum number of reads that wait for confirmation, including forwarded reads. Further reads are rejected."""
     follower_bytes_max: int = 256 * MIB
-    """Payload that a follower holds and that is not durable there yet, or not known to be committed. While its disk
-    lags, entries that would exceed this are dropped, as if the network had lost them; the leader sends them again
-    later."""
+    """The limit on a follower's payload that is not yet durable or not known to be committed. While its disk lags, the
+    follower drops entries beyond the limit, and the leader resends them later.
+    """
     caught_up_bytes_max: int = 1 * MIB
-    """A learner may be promoted when it lacks at most this much of the leader's log, and answered within an election
-    timeout."""
+    """A learner may be promoted if it lacks at most this many bytes and responded within an election timeout."""
     held_messages_max: int = 1024
-    """Answers that wait for the disk; further ones are dropped, as if the network had lost them."""
+    """The maximum number of responses that wait for a disk write. Further responses are dropped."""
 
     def validate(self) -> list[str]:
-        """All problems at once, one line each; empty when the configuration can be used."""
+        """Return one message per invalid option, or an empty list if all options are valid."""
         zero_is_fine = {"announce_ms", "quiesce_after_ms", "place_delay_ms", "hint_delay_ms"}
         zero_is_fine |= {"hint_retry_ms_min", "probe_bytes_max", "unloaded_after_bytes", "recover_after_ms"}
         problems = []

@@ -1,8 +1,7 @@
-"""One replica of one group as a pure state machine. `RaftCore` and `PaxosCore` add the election.
+"""Implement one replica of one group as a pure state machine. `RaftCore` and `PaxosCore` add the election.
 
-Owns: the wiring of its concerns (election, replication, following, log, commit, durability), which message goes where,
-and the `Ready` batch. Invariants: nothing here waits, reads a clock or draws a random number; the same inputs give the
-same outputs. Must not know: disks, sockets, what payloads mean.
+This module connects the other modules of the package, routes each message to the right one, and builds the `Ready`
+batch. It does no I/O, never waits and reads no clock. Randomness is injected, so the same inputs give the same outputs.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ _OF_A_LEADER = (AppendRequest, Heartbeat, SnapshotOffer, CampaignNow)
 
 
 class ReplicaCore(ABC, Generic[E]):
-    """The `Core` of `core/interface.py`. Drive it as that module's docstring says, from one thread."""
+    """The shared implementation of `interface.Core`. Call it from one thread, as `core/interface.py` describes."""
 
     def __init__(
         self,
@@ -81,13 +80,16 @@ class ReplicaCore(ABC, Generic[E]):
         random: Randomness,
         forgetful: bool = False,
     ) -> None:
-        """The arguments are what recovery found on disk. The state machine must hold `snapshot` and nothing after it.
-        `configuration` is the one that the replica was created with; the snapshot's supersedes it, and one in `entries`
-        supersedes both. `forgetful`: the end of the log may be lost; what is left is an unbroken beginning of it, and
-        term and vote are intact.
+        """Create a replica from the state that recovery found on disk.
 
-        Raises `ValueError` for invalid options or an invalid configuration, `InvariantViolated` for a log that
-        contradicts itself: then something durable was lost, and this replica must not run."""
+        The state machine must hold exactly the state of `snapshot`. `configuration` is the replica's initial
+        configuration. The snapshot's configuration overrides it, and a configuration in `entries` overrides both.
+        `forgetful` means that the end of the log may be lost, while the rest of the log, the term and the vote are
+        intact.
+
+        Raises `ValueError` for invalid options or an invalid configuration. Raises `InvariantViolated` for an
+        inconsistent log, which means that durable data was lost and the replica must not run.
+        """
         problems = config.validate()
         if problems:
             raise ValueError("; ".join(problems))
@@ -109,7 +111,7 @@ class ReplicaCore(ABC, Generic[E]):
             vote=hard_state.vote,
             forgetful=forgetful,
         )
-        # Committed entries may be among those that a forgetful replica lost, so it waits for a leader to tell it.
+        # A forgetful replica may have lost committed entries, so it relearns the commit index from a leader.
         self._commit = Commit(log, commit_index=0 if forgetful else hard_state.commit)
         self._durability = Durability(self._state, commit_index=self._commit.index)
         self._follower = Follower(self._state, self._durability, self._commit)
@@ -136,7 +138,7 @@ class ReplicaCore(ABC, Generic[E]):
     def _make_election(
         self, random: Randomness, leadership_confirmed: Callable[[], bool], may_lead: Callable[[], bool]
     ) -> E:
-        """The arguments are those of `Election`."""
+        """Create the protocol's election. See `Election` for the arguments."""
 
     @abstractmethod
     def _step_election(self, message: AnyMessage) -> None:
@@ -153,7 +155,7 @@ class ReplicaCore(ABC, Generic[E]):
         if reason:
             state.drop(reason)
             if reason == FROM_REMOVED and not isinstance(message, Removed):
-                # A sleeping group gets no ticks, so it could not wait until the next notice is due.
+                # A sleeping group gets no ticks, so the rate limit on notices would never expire.
                 self._reconfiguration.tell(message.sender, at_once=self._quiescence.asleep)
             return
         if self._election.is_foreign(message):
@@ -192,11 +194,11 @@ class ReplicaCore(ABC, Generic[E]):
                 self._step_election(message)
 
     def _from_leader(self, message: AnyMessage) -> bool:
-        """Whether only the leader of the message's term can have sent it."""
+        """Return whether only the leader of the message's term can have sent the message."""
         return isinstance(message, _OF_A_LEADER)
 
     def _follow_incarnation(self, message: Message) -> bool:
-        """Note a new incarnation of the sender. False for a message that an earlier incarnation sent."""
+        """Detect a restart of the sender. Return False for a message that was sent before its latest restart."""
         known = self._incarnations.latest(message.sender)
         if message.incarnation < known:
             self._state.drop("earlier_incarnation")
@@ -209,9 +211,10 @@ class ReplicaCore(ABC, Generic[E]):
         return True
 
     def _follow_term(self, message: AnyMessage) -> bool:
-        """Adopt a higher term, answer a lower one (Raft section 5.1). False when the message needs nothing more.
+        """Adopt a higher term or reject a lower one (Raft section 5.1). Return False if the message is fully handled.
 
-        A pre-vote asks about a term that nobody is in yet, so it changes no term, and is always answered."""
+        A pre-vote asks about a future term, so it changes no term and always gets a response.
+        """
         state = self._state
         if isinstance(message, VoteRequest) and message.pre:
             return True
@@ -227,13 +230,15 @@ class ReplicaCore(ABC, Generic[E]):
         return True
 
     def _handle_earlier_term(self, message: AnyMessage) -> bool:
-        """Handle a message of an older term. True if replication or election must still look at it; everything else is
-        answered with our term or dropped."""
+        """Handle a message from an earlier term. Return True if replication or the election must still see it.
+
+        Any other message is dropped, or gets a response that carries the current term.
+        """
         match message:
             case AppendResponse() | HeartbeatResponse():
                 return True  # Replication decides whether it counts.
             case VoteResponse() if message.pre:
-                return True  # A refused pre-vote carries the refuser's term, which may be lower than ours.
+                return True  # A rejected pre-vote carries the responder's term, which may be lower than ours.
         answer = answer_to_earlier_term(self._state, message)
         if answer is None:
             self._state.drop("earlier_term")
@@ -266,8 +271,10 @@ class ReplicaCore(ABC, Generic[E]):
     # --- leaving the group ------------------------------------------------------------------------------------------
 
     def _handle_removed(self, message: Removed) -> None:
-        """Stop if the notice names a configuration later than the last one known here to be committed, or if this
-        replica's own log says the same. The term of the notice is not adopted."""
+        """Stop if the notice refers to a configuration after the last one that this replica knows to be committed.
+
+        Also stop if the local log confirms the removal. The notice's term is not adopted.
+        """
         membership, commit_index = self._state.membership, self._commit.index
         if message.index > membership.committed(commit_index)[0] or membership.left(commit_index=commit_index):
             self._stop()
@@ -275,7 +282,7 @@ class ReplicaCore(ABC, Generic[E]):
             self._state.drop("not_removed")
 
     def _stop_if_removed(self) -> None:
-        """Stop if this replica's own log says that it was removed. A leader first hands over or steps down."""
+        """Stop if the local log shows that this replica was removed. A leader must give up leadership first."""
         if self._state.role is not Role.LEADER and self._state.membership.left(commit_index=self._commit.index):
             self._stop()
 
@@ -284,8 +291,10 @@ class ReplicaCore(ABC, Generic[E]):
         self._election.become_follower(self._state.term, 0)
 
     def _retire(self) -> None:
-        """The committed configuration does not contain this leader any more (dissertation section 4.2.2): hand over to
-        another voter, or step down when none can take over."""
+        """Transfer leadership after this leader's removal has committed (dissertation section 4.2.2).
+
+        Step down if no voter can take over.
+        """
         if self._transfer.to_best():
             self._reads.stop()
         else:
@@ -321,8 +330,10 @@ class ReplicaCore(ABC, Generic[E]):
         self._quiescence.tick(elapsed_ms, busy=bool(self._transfer.transferee or len(self._reads)))
 
     def propose(self, payload: Payload, crc: int, kind: EntryKind = EntryKind.NORMAL) -> tuple[int, int]:
-        """Also raises `ValueError` for a kind that is not a command: no-ops are the core's own, and configurations have
-        `propose_membership`."""
+        """Append a command. Raises `ValueError` for other kinds of entry, in addition to the errors of `Core.propose`.
+
+        Only the core appends no-ops, and configurations go through `propose_membership`.
+        """
         state = self._state
         if kind is not EntryKind.NORMAL:
             raise ValueError(f"entries of kind {kind.name} can't be proposed")
@@ -370,7 +381,9 @@ class ReplicaCore(ABC, Generic[E]):
         self._leave_when_stalled()
 
     def _leave_when_stalled(self) -> None:
-        """A leader that cannot write must not hold up the group (bug: stalled_leader_stays)."""
+        """Give up leadership if this replica's storage is unusable and would block the group (bug:
+        stalled_leader_stays).
+        """
         state = self._state
         if not state.storage_stalled or state.role is not Role.LEADER or self._transfer.transferee:
             return
@@ -383,7 +396,7 @@ class ReplicaCore(ABC, Generic[E]):
         self._wake()
 
     def _wake(self) -> None:
-        """Something happened: the group is not idle, and wakes if it was asleep."""
+        """Reset the idle timer, and wake the group if it is asleep."""
         if self._quiescence.wake() and self._state.role is not Role.LEADER:
             self._election.on_wake()
 
@@ -391,7 +404,7 @@ class ReplicaCore(ABC, Generic[E]):
         state = self._state
         if replica == state.me:
             return
-        # Connections to non-members are noted too: one of them may lead already, or become a member.
+        # Track non-members too, because a non-member may already lead or may join later.
         if replica in self._replication.progress or (closed and replica == state.leader):
             self._wake()
         if closed:
@@ -401,10 +414,10 @@ class ReplicaCore(ABC, Generic[E]):
         if not closed:
             self._replication.connected(replica)
 
-    # --- reports of the host ----------------------------------------------------------------------------------------
+    # --- reports from the host --------------------------------------------------------------------------------------
 
     def persisted(self, number: int) -> None:
-        """Raises `InvariantViolated` for a batch that was never issued."""
+        """Record that a batch is durable. Raises `InvariantViolated` if the batch was never issued."""
         if not self._durability.mark_durable(number):
             return
         self._log.durable(number)
@@ -457,8 +470,7 @@ class ReplicaCore(ABC, Generic[E]):
     # --- outputs ----------------------------------------------------------------------------------------------------
 
     def _send_due(self) -> None:
-        """Make the messages that are due. This happens only when the host drains, so that what several inputs caused
-        travels together."""
+        """Create the pending messages. This runs only in `ready`, so that the effects of several inputs are batched."""
         self._follower.send_due()
         self._reads.send_due()
         self._replication.send_due()
@@ -506,35 +518,34 @@ class ReplicaCore(ABC, Generic[E]):
 
     @property
     def dropped(self) -> dict[str, int]:
-        """Messages dropped since the start, by reason."""
+        """The number of messages dropped since startup, by reason."""
         return self._state.dropped
 
     @property
     def configuration(self) -> Configuration:
-        """The one in force: the last in the log, committed or not."""
+        """The active configuration, which is the last one in the log, committed or not."""
         return self._state.membership.configuration
 
     def entry(self, index: int) -> Entry | None:
-        """The entry at `index` of the log in memory; None where it is compacted or not there."""
+        """Return the entry at `index`, or None if it was compacted or does not exist."""
         return self._log.entry(index)
 
     @property
     def held_messages(self) -> int:
-        """Answers that wait for the disk."""
+        """The number of responses that wait for a disk write."""
         return self._durability.held_count
 
     def uncommitted_bytes(self) -> int:
-        """Payload held above the commit index."""
+        """Return the payload size of the entries above the commit index."""
         return self._log.bytes_above(self._commit.index)
 
     def applied_bytes(self) -> int:
-        """Payload of applied commands that is still in memory."""
+        """Return the payload size of the applied commands that are still in memory."""
         log = self._log
         return max(0, log.bytes_above(log.unloaded) - log.bytes_above(self._commit.applied))
 
     def change_key(self) -> tuple[object, ...]:
-        """Stays equal while nothing changes that safety depends on. For checks after every event: a whole `status` each
-        time would be slow."""
+        """Return a value that changes whenever safety-relevant state changes. It is much cheaper than `status`."""
         state, log, commit = self._state, self._log, self._commit
         matches = self._replication.progress.values() if state.role is Role.LEADER else ()
         return (

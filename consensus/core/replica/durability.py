@@ -1,13 +1,14 @@
-"""Messages that may be sent only after term and vote are durable.
+"""Hold back messages until the term and vote are durable.
 
-Owns: batch numbers, whether term and vote are durable, and the messages that wait for that. Invariants: a promise (a
-vote, an answer that carries a term) is sent only after the term and vote under which it was made are durable; batches
-become durable in the order of their numbers, hard state and entries in one stream (bug: hard_state_not_durable). A
-leader's requests need not wait: its term was durable before it won, and an entry counts at a replica only once it is
-flushed there. Must not know: what messages mean.
+A vote, or any response that carries a term, is a promise. It is sent only after the term and vote behind it are
+durable. Write batches become durable in the order of their numbers, and the hard state (term, vote and commit hint)
+shares one ordered stream with the entries (bug: hard_state_not_durable).
 
-Up to where *entries* are durable is told by the log's `flushed` cursor; follower.py makes the answers that acknowledge
-entries from it.
+Example: B votes for A in term 5. If B responded before the write and then crashed, it could vote for C in term 5 after
+the restart, and both A and C could win.
+
+A leader's requests do not wait. Its term was durable before it won, and an entry counts for a replica only after that
+replica has flushed it. The log's `flushed` cursor tracks durable entries, and follower.py acknowledges them.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Durability:
         """The last batch reported durable."""
         self.next_number = 1
         self.outgoing: list[AnyMessage] = []
-        """What may be sent now."""
+        """The messages that may be sent now."""
         self._held: deque[tuple[int, AnyMessage]] = deque()
 
     @property
@@ -39,15 +40,15 @@ class Durability:
         return len(self._held)
 
     def hard_state_due(self) -> bool:
-        """Term or vote changed since they were last handed out to be written."""
+        """Return whether the term or vote changed since it was last handed to the host for writing."""
         return self._issued != (self._state.term, self._state.vote)
 
     def synced(self) -> bool:
-        """Whether the current term and vote are durable."""
+        """Return whether the current term and vote are durable."""
         return self._issued_number <= self.durable and not self.hard_state_due()
 
     def send(self, message: AnyMessage) -> None:
-        """Send at once a message that promises nothing."""
+        """Send a message immediately. The message must not depend on an unwritten term or vote."""
         self.outgoing.append(message)
 
     def send_durable(self, message: AnyMessage) -> None:
@@ -66,9 +67,11 @@ class Durability:
         return number
 
     def issue_hard_state(self, number: int, *, commit_hint: int) -> HardState | None:
-        """Hard state for the batch `number`, or None when nothing changed. The entries up to `commit_hint` must be
-        durable already: otherwise, after a crash before they are written, older entries in their place would be taken
-        for committed."""
+        """Return the hard state to write in batch `number`, or None if it has not changed.
+
+        The entries up to `commit_hint` must already be durable. Otherwise a crash could leave older entries at those
+        indexes, and recovery would treat them as committed.
+        """
         state = self._state
         if not self.hard_state_due() and commit_hint == self._commit_issued:
             return None
@@ -79,7 +82,10 @@ class Durability:
         return HardState(state.term, state.vote, commit_hint)
 
     def mark_durable(self, number: int) -> bool:
-        """The batches up to `number` are durable; False for an old report. Releases what waited for them."""
+        """Record that the batches up to `number` are durable, and release the messages that waited for them.
+
+        Return False if the batch had already been reported.
+        """
         if number >= self.next_number:
             raise InvariantViolated(f"batch {number} was reported durable, but only {self.next_number - 1} were issued")
         if number <= self.durable:

@@ -1,16 +1,20 @@
-"""The part of an election that both protocols share: timers, pre-votes, and every change of term, role and leader.
+"""Run the parts of an election that both protocols share: timers, pre-votes and changes of term, role and leader.
 
-`RaftElection` and the Paxos `Proposer` add how a candidate wins.
+`RaftElection` and the Paxos `Proposer` define how a candidate wins.
 
-Owns: term, vote, role and leader of the shared state; the campaign timer; answers of the election under way.
-Invariants: terms never fall; a replica gives one vote a term; a vote is counted or sent only once it is durable; a
-replica that hears from a live leader does not help to elect another one (pre-vote and check-quorum, dissertation
-sections 9.6 and 6.4.1), unless its control connection to that leader closed (C2 closed-connection). Must not know:
-entries, progress, commit.
+Invariants:
 
-A pre-vote is a question and promises nothing: it is asked and answered without changing anybody's term. It must always
-be answered, and a refusal carries the refuser's own term, or two replicas could wait for each other for ever (bug:
-pre_vote_refused_without_term).
+* Terms never decrease, and a replica casts one vote per term.
+* A vote is counted or sent only after it is durable.
+* A replica that hears from a live leader does not help to elect another (pre-vote and check-quorum, dissertation
+  sections 9.6 and 6.4.1), unless its control connection to the leader closed (C2 closed-connection).
+
+A pre-vote asks whether the sender could win, and promises nothing. It always gets a response, and a rejection carries
+the responder's term (bug: pre_vote_refused_without_term).
+
+Example: only A and B are running. A is in term 3 with the newer log, and B is in term 5. A rejects B because of its
+log, and B rejects A's pre-vote for term 4 because of its term. They would wait forever, but B's rejection tells A about
+term 5, so A asks for term 6 and wins.
 """
 
 from __future__ import annotations
@@ -53,10 +57,12 @@ class Election(ABC):
         leadership_confirmed: Callable[[], bool],
         may_lead: Callable[[], bool],
     ) -> None:
-        """`on_role` is called after each change of role or term, when the state already holds the new ones.
-        `leadership_confirmed`: whether this leader has reason to believe that it still leads. `may_lead`: whether the
-        group may need this replica as its leader; whose votes it needs for that is for the configuration in force to
-        say."""
+        """Create the election with three callbacks.
+
+        `on_role` is called after each change of role or term. `leadership_confirmed` returns whether this leader has
+        reason to believe that it still leads. `may_lead` returns whether the group may need this replica as its leader.
+        The active configuration decides whose votes it needs.
+        """
         self._state = state
         self._durability = durability
         self._random = random
@@ -70,34 +76,34 @@ class Election(ABC):
         self._closed: set[ReplicaId] = set()
         """Peers whose control connection is closed."""
         self._lost: ReplicaId = 0
-        """The leader whose connection closed and which has not proved since that it lives; 0: none."""
+        """The leader whose connection closed and that has not proved to be alive since, or 0."""
         self._lost_term = 0
         """The term in which `_lost` led."""
         self._silence_ms = 0
         """Time since the last message of the leader."""
         self._restart_timer()
 
-    # --- what a protocol decides ------------------------------------------------------------------------------------
+    # --- protocol-specific methods ----------------------------------------------------------------------------------
 
     @abstractmethod
     def is_foreign(self, message: AnyMessage) -> bool:
-        """Whether only the other protocol sends this message."""
+        """Return whether only the other protocol sends this message."""
 
     @abstractmethod
     def _next_term(self) -> int:
-        """The term in which this replica would be a candidate."""
+        """Return the term in which this replica would campaign."""
 
     @abstractmethod
     def _solicit(self) -> None:
-        """This replica has become a candidate: ask the voters."""
+        """Ask the voters for support after this replica has become a candidate."""
 
     @abstractmethod
     def _quorum_granted(self) -> None:
-        """A quorum supports this candidate."""
+        """Continue after a quorum has supported this candidate."""
 
     @abstractmethod
     def _supports(self, request: VoteRequest) -> bool:
-        """Whether the log of a pre-vote's sender is acceptable. Called only if nothing else forbids the grant."""
+        """Return whether the log of a pre-vote's sender is acceptable. This is called only if all other checks pass."""
 
     # --- timers -----------------------------------------------------------------------------------------------------
 
@@ -108,26 +114,26 @@ class Election(ABC):
         self._deadline_ms = config.election_timeout_ms + spread + self._state.membership.place() * config.place_delay_ms
 
     def tick(self, elapsed_ms: int) -> None:
-        """For replicas that don't lead."""
+        """Advance the timers of a non-leader, and campaign if the election timeout expires."""
         self._elapsed_ms += elapsed_ms
         self._silence_ms += elapsed_ms
         if self._elapsed_ms >= self._deadline_ms:
             self.campaign()
 
     def on_wake(self) -> None:
-        """A follower's timers stood still while the group slept, so the leader gets a whole timeout to send
-        something."""
+        """Restart the timers when a sleeping group wakes, so that the leader has a full timeout to send a message."""
         self._silence_ms = 0
         self._restart_timer()
 
     # --- the leader, alive or lost ----------------------------------------------------------------------------------
 
     def on_leader_message(self, leader: ReplicaId, *, lately: bool) -> None:
-        """The leader of the current term sent a message: follow it, and restart the timer.
+        """Follow the leader of the current term and restart the timer.
 
-        `lately`: the message left a moment ago, because heartbeats never queue behind payload. It proves that the
-        leader lives, although its connection was reported closed. An append request may have been under way since
-        before that, and proves nothing."""
+        `lately` means that the message was sent very recently, like a heartbeat, which never queues behind payload.
+        Such a message proves that the leader is alive even if its connection was reported closed. An append request
+        proves nothing, because it may have been sent before the connection closed.
+        """
         if self._state.role is not Role.FOLLOWER or self._state.leader != leader:
             self.become_follower(self._state.term, leader)
         self._silence_ms = 0
@@ -139,8 +145,10 @@ class Election(ABC):
             self._deadline_ms = min(self._deadline_ms, max(self._state.config.hint_retry_ms_min, self._hint_ms(leader)))
 
     def connection(self, replica: ReplicaId, *, closed: bool) -> None:
-        """The closed-connection hint (C2 closed-connection): campaign soon, staggered by place, instead of waiting out
-        the timeout."""
+        """Track a control connection. If the leader's connection closed, campaign early (C2 closed-connection).
+
+        Voters campaign in order of preference, without waiting for the election timeout.
+        """
         if not closed:
             self._closed.discard(replica)
             return
@@ -152,16 +160,15 @@ class Election(ABC):
         self._hurry(self._hint_ms(replica))
 
     def disconnected(self, replica: ReplicaId) -> bool:
-        """Whether the host said last that the control connection to that replica closed."""
+        """Return whether the host last reported the control connection to that replica as closed."""
         return replica in self._closed
 
     def _hint_ms(self, lost: ReplicaId) -> int:
-        """How long to wait for voters that are preferred to this one. The lost leader won't campaign, so it is not
-        waited for."""
+        """Return how long to wait for the more preferred voters. The lost leader is not counted."""
         return self._state.membership.place(without=lost) * self._state.config.hint_delay_ms
 
     def _hurried(self) -> bool:
-        """Whether campaigns follow the short delays of a closed connection, so that several may overlap."""
+        """Return whether campaigns use the short delays that follow a closed connection, and may therefore overlap."""
         return self._lost in self._closed and self._silence_ms < self._state.config.election_timeout_ms
 
     def _hurry(self, delay_ms: int) -> None:
@@ -170,7 +177,7 @@ class Election(ABC):
             self.campaign()
 
     def protects_leader(self) -> bool:
-        """Whether this replica has reason to believe that a leader is alive, and so refuses to help elect another."""
+        """Return whether this replica believes that a leader is alive, and therefore rejects other candidates."""
         state = self._state
         if state.role is Role.LEADER:
             return self._leadership_confirmed()
@@ -189,12 +196,13 @@ class Election(ABC):
         self._silence_ms = 0
         self._restart_timer()
         if later and not leader and self._hurried():
-            # The candidate may lack an entry that came late from the lost leader. A vote for it restarts the timer.
+            # The candidate may lack a late entry from the lost leader, so prepare to campaign soon. Voting for the
+            # candidate restarts the timer.
             self._deadline_ms = min(self._deadline_ms, self._state.config.hint_delay_ms + self._hint_ms(self._lost))
         self._on_role()
 
     def campaign(self) -> None:
-        """Ask first whether an election could be won (pre-vote); term and vote stay as they are."""
+        """Start a pre-vote, which asks whether this replica could win without changing its term or vote."""
         state = self._state
         self._restart_timer()
         if not self._may_campaign():
@@ -208,8 +216,10 @@ class Election(ABC):
         self._decide()
 
     def _may_campaign(self) -> bool:
-        """A replica with a stalled disk could not lead, nor make its own vote durable (bug:
-        stalled_leader_stays)."""
+        """Return whether this replica may campaign.
+
+        A replica with a stalled disk can neither lead nor make its own vote durable (bug: stalled_leader_stays).
+        """
         state = self._state
         able = self._fit() and not state.removed and self._remembers()
         return able and self._may_lead() and self._next_term() < TERM_MAX - 1
@@ -218,12 +228,15 @@ class Election(ABC):
         return not self._state.storage_stalled
 
     def _remembers(self) -> bool:
-        """False if acknowledged entries may be lost here: with this replica's vote a leader could win that lacks them,
-        too."""
+        """Return False if this replica may have lost acknowledged entries.
+
+        Its vote could then elect a leader that also lacks those entries. See rejoin.py for an example.
+        """
         return not self._state.forgetful
 
     def campaign_by_order(self) -> None:
-        """The leader told this replica to take over, so there is no pre-vote (dissertation section 3.10)."""
+        """Campaign without a pre-vote, because the leader told this replica to take over (dissertation section
+        3.10)."""
         if self._may_campaign():
             self._become_candidate(transferred=True)
 
@@ -242,7 +255,7 @@ class Election(ABC):
         self._solicit()
 
     def vote_durable(self) -> None:
-        """Something became durable: count this candidate's own vote if that was it."""
+        """Count this candidate's own vote if the last write made it durable."""
         state = self._state
         if state.role is Role.CANDIDATE and state.me not in self._votes_received and self._durability.synced():
             self._votes_received.add(state.me)
@@ -271,13 +284,13 @@ class Election(ABC):
                 self._retry_soon(self._hint_ms(self._lost))
 
     def _hopeless(self) -> bool:
-        """Somebody refused, and the election is lost if the voters whose connection is closed do not answer."""
+        """Return whether a voter rejected this candidate, and the candidate cannot win without disconnected voters."""
         silent = self._closed - self._votes_received
         configuration = self._state.membership.configuration
         outcome = election_outcome(configuration, granted=self._votes_received, refused=self._refused | silent)
         return bool(self._refused) and outcome is VoteOutcome.LOST
 
-    # --- asking -----------------------------------------------------------------------------------------------------
+    # --- requesting votes -------------------------------------------------------------------------------------------
 
     def _ask(self, term: int, *, pre: bool) -> None:
         state = self._state
@@ -300,12 +313,11 @@ class Election(ABC):
                 )
 
     def handle_vote_response(self, answer: VoteResponse) -> None:
-        """Count an answer to this replica's own request. If it carries a higher term, the core has adopted that
-        before."""
+        """Count a response to this replica's request. The core has already adopted any higher term in it."""
         state = self._state
         if answer.pre:
             asked = Role.PRE_CANDIDATE
-            # A refusal carries the refuser's term, a grant the term asked for.
+            # A rejection carries the responder's term, and a grant carries the requested term.
             current = answer.term == self._next_term() if answer.granted else True
         else:
             asked = Role.CANDIDATE
@@ -317,9 +329,10 @@ class Election(ABC):
         self._decide()
 
     def retry_refused_pre_vote(self) -> None:
-        """Ask again soon after a refusal, as long as the connection to the lost leader stays closed (C2
-        closed-connection): the voter that refused has probably not noticed yet. A refusal that comes when this replica
-        is a candidate or leads already changes nothing."""
+        """Retry a rejected pre-vote soon if the lost leader's connection is still closed (C2 closed-connection).
+
+        The voter has probably not noticed the loss yet. A candidate or leader ignores the rejection.
+        """
         state = self._state
         if state.role in (Role.CANDIDATE, Role.LEADER) or self._lost == 0 or self._lost not in self._closed:
             return
@@ -330,7 +343,7 @@ class Election(ABC):
         delay = self._random.randrange(config.hint_retry_ms_min, config.hint_retry_ms_max + 1) + later_ms
         self._deadline_ms = min(self._deadline_ms, self._elapsed_ms + delay)
 
-    # --- being asked ------------------------------------------------------------------------------------------------
+    # --- responding to vote requests --------------------------------------------------------------------------------
 
     def handle_pre_vote_request(self, request: VoteRequest) -> None:
         free = request.term > self._state.term and not self.protects_leader() and not self._protects_candidate(request)
@@ -340,8 +353,10 @@ class Election(ABC):
         self._answer(request, granted=granted)
 
     def _protects_candidate(self, request: VoteRequest) -> bool:
-        """Whether the election that this replica has just voted in may still be won. A hurried rival would depose the
-        winner, and then lose for lack of the winner's first entry."""
+        """Return whether the candidate that this replica just voted for may still win.
+
+        A rival that campaigns early would depose the winner, and then lose because it lacks the winner's first entry.
+        """
         state = self._state
         if not self._hurried() or state.term == self._lost_term:
             return False
@@ -350,8 +365,10 @@ class Election(ABC):
         return state.vote not in (0, request.sender) and state.vote not in self._closed
 
     def _give_way(self, request: VoteRequest) -> None:
-        """Leave the sender time to win, instead of splitting the vote. Of two replicas that ask at the same time, the
-        one with the later log continues, or else the preferred one."""
+        """Delay this replica's campaign so that the sender can win without a split vote.
+
+        If both are in a pre-vote, the replica with the newer log continues. The preferred replica wins a tie.
+        """
         state = self._state
         pause_ms = self._elapsed_ms + 2 * state.config.hint_delay_ms
         self._deadline_ms = max(self._deadline_ms, pause_ms)
@@ -363,8 +380,11 @@ class Election(ABC):
             self._on_role()
 
     def _up_to_date(self, request: VoteRequest) -> bool:
-        """Whether the candidate's log is at least as up to date as this one: the last terms are compared first, then
-        the lengths (Raft section 5.4.1)."""
+        """Return whether the candidate's log is at least as up to date as this log (Raft section 5.4.1).
+
+        The last terms are compared first, and then the lengths. For example, a log that ends at entry 5 of term 3 is
+        newer than a log that ends at entry 9 of term 2.
+        """
         log = self._state.log
         return (request.last_term, request.last_index) >= (log.last_term, log.last_index)
 
@@ -382,6 +402,8 @@ class Election(ABC):
         )
 
     def _answer_term(self, request: VoteRequest, *, granted: bool) -> int:
-        """A granted vote carries the term it is given for. A refusal carries this replica's own term, which the
-        candidate may not know yet (bug: pre_vote_refused_without_term)."""
+        """Return the requested term for a grant, and this replica's term for a rejection.
+
+        The candidate may not know that term yet (bug: pre_vote_refused_without_term).
+        """
         return request.term if granted else self._state.term

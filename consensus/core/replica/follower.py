@@ -1,12 +1,14 @@
-"""A replica that follows: it takes entries, commit index and snapshots from the current leader, and answers.
+"""Accept entries, commit indexes and snapshots from the current leader, and acknowledge them.
 
-Owns: up to which index this log is verified to equal the current leader's in the current term, and the answer that is
-due. Invariant: an answer acknowledges only entries that are both flushed here and verified in this term (bugs:
-ack_before_flush, late_acknowledgement), whether it answers new entries, a duplicate, an empty request or a heartbeat.
-Must not know: elections, peers' progress.
+Invariant: every response acknowledges only entries that are both flushed and verified (bugs: ack_before_flush,
+late_acknowledgement). An entry is verified when it is known, in the current term, to match the leader's log.
 
-Answers are cumulative, so one answer serves all requests since the last. It is sent when everything that was verified
-is durable, and before that whenever a batch became durable.
+Example: a follower has flushed entries 1 to 9, and the leader of term 3 has verified them up to 6. The follower
+acknowledges 6, because entries 7 to 9 may come from an older leader. If it has verified up to 12 and flushed up to 9,
+it acknowledges 9.
+
+Acknowledgements are cumulative, so one response covers all earlier requests. The follower responds when all verified
+entries are durable, and also whenever a write makes more of them durable.
 """
 
 from __future__ import annotations
@@ -38,18 +40,17 @@ class Follower:
     def _forget(self) -> None:
         self._term = self._state.term
         self.verified = 0
-        """Up to this index this log is known to equal that of the leader of `_term`."""
+        """The index up to which this log is known to match the log of the leader of `_term`."""
         self._owed = False
         self._acknowledged = 0
 
     def role_changed(self) -> None:
-        """In a new term nothing has been compared with the new leader's log. Within a term the leader stays the
-        same."""
+        """Reset the verified index if the term changed, because a new term can have a different leader."""
         if self._term != self._state.term:
             self._forget()
 
     def durable_match(self) -> int:
-        """The index up to which an answer may acknowledge entries."""
+        """Return the highest index that a response may acknowledge."""
         return min(self._state.log.flushed, self.verified)
 
     # --- requests of the current leader -----------------------------------------------------------------------------
@@ -76,9 +77,11 @@ class Follower:
         self._owed = True
 
     def _full(self, request: AppendRequest) -> bool:
-        """Whether entries are dropped, as if the network had lost them, because the disk does not keep up (bug:
-        follower_memory_unbounded). When nothing waits for the disk they are always taken: the leader bounds the
-        uncommitted entries, and those here may need the new ones to become committed."""
+        """Return whether to drop the request because the disk is too far behind (bug: follower_memory_unbounded).
+
+        The follower always accepts entries when no write is pending. The leader already limits uncommitted entries, and
+        the follower's entries may be unable to commit without the new ones.
+        """
         log = self._state.log
         if log.flushed == log.last_index or request.previous_index + len(request.entries) <= log.last_index:
             return False
@@ -86,20 +89,24 @@ class Follower:
         return self.held_bytes() + more > self._state.config.follower_bytes_max
 
     def held_bytes(self) -> int:
-        """Payload bytes of entries that are not durable here or not known to be committed."""
+        """Return the payload size of the entries that are not durable yet or not known to be committed."""
         log = self._state.log
         return log.bytes_above(min(log.flushed, self._commit.index))
 
     def _reject(self, previous_index: int) -> None:
-        """Tell the leader where to try next: after the end of this log, or at the beginning of the term that disagrees
-        (Raft section 5.3)."""
+        """Reject an append request and tell the leader where to retry (Raft section 5.3).
+
+        Example: entries 1 to 5 have terms [1, 1, 2, 2, 2], and none is committed or verified. A request that follows
+        entry 8 gets conflict index 6, just past the end of the log. A request that follows entry 5 of term 3 gets
+        conflict index 3 and conflict term 2, which skips the entire conflicting term.
+        """
         log = self._state.log
         if previous_index > log.last_index:
             index, term = log.last_index + 1, 0
         else:
             term = log.term(previous_index) or 0
-            # The logs agree up to the commit index, and up to `verified`. The leader ignores a rejection at or below
-            # the index that it knows to match, because it takes it for an old one.
+            # The logs agree up to the commit index and up to `verified`. The conflict index must be above both, because
+            # the leader ignores a rejection at or below its match index as outdated.
             index = max(log.start_of_term(term), self._commit.index + 1, self.verified + 1)
         self._answer_append(rejected=True, conflict_index=index, conflict_term=term)
 
@@ -120,13 +127,13 @@ class Follower:
         )
 
     def handle_snapshot(self, offer: SnapshotOffer) -> None:
-        """The host has received a whole snapshot from the leader."""
+        """Handle a complete snapshot that the host received from the leader."""
         if self.take_snapshot(offer.meta):
             self.verified = max(self.verified, offer.meta.index)
             self._owed = True
 
     def take_snapshot(self, meta: SnapshotMeta) -> bool:
-        """Make the log cover a received snapshot. False if the snapshot is invalid."""
+        """Make the log cover a received snapshot. Return False if the snapshot is invalid."""
         state = self._state
         if problem_of(meta.configuration) or meta.term > state.term:
             state.drop("bad_snapshot")
@@ -141,13 +148,13 @@ class Follower:
         return True
 
     def owe_answer(self) -> None:
-        """There is news for the leader, so an answer is due."""
+        """Schedule a response, so that the leader learns of a change in this replica's state."""
         self._owed = True
 
-    # --- answers ----------------------------------------------------------------------------------------------------
+    # --- responses --------------------------------------------------------------------------------------------------
 
     def send_due(self) -> None:
-        """Send the answer that is due, unless it would acknowledge nothing new yet."""
+        """Send the pending response, unless it would acknowledge nothing new yet."""
         if not self._owed or self._state.leader == 0 or not self._durability.synced():
             return
         match = self.durable_match()

@@ -1,16 +1,16 @@
-"""The log of one replica, and how much of it is durable.
+"""Hold one replica's log in memory and track how much of it is durable.
 
-Owns: the entries above a base (those that compaction left), the newest snapshot's meta, and three cursors: `issued`
-(handed out to be written), `flushed` (durable) and `unloaded` (payload not in memory, only in the host's log on disk).
+The log holds the entries above a base index, which compaction raises, and the newest snapshot's metadata. It has three
+cursors. Entries up to `issued` have been handed to the host for writing. Entries up to `flushed` are durable. Entries
+up to `unloaded` have their payloads only on disk.
+
 Invariants:
 
-* entries are contiguous and their terms never fall; base <= snapshot index; only durable entries are unloaded;
-* `flushed` counts only entries that are in the log now: if entries are overwritten while their batch is being written,
-  the batch counts up to that point only, even if the same entries come back later (bug: late_acknowledgement);
-* the membership always follows from the entries that are in the log now (bugs: configuration_effective_at_apply,
+* Entries are contiguous, and their terms never decrease. The base index is at most the snapshot index.
+* Only durable entries are unloaded.
+* `flushed` counts only entries that are still in the log. See `Log._clip_writing` (bug: late_acknowledgement).
+* The membership always reflects the current entries (bugs: configuration_effective_at_apply,
   snapshot_keeps_stale_configuration).
-
-Must not know: roles, peers, which entries are committed (callers say it), payload contents.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from paramserver.consensus.core.replica.membership import Membership
 
 _term = attrgetter("term")
 ENTRIES_MAX = 4096
-"""Most entries handed out at a time, however small: each costs tens of bytes beside its payload."""
+"""The maximum number of entries handed out at once. Each entry costs tens of bytes in addition to its payload."""
 
 
 def payload_bytes(payload: Payload) -> int:
@@ -36,12 +36,12 @@ def payload_bytes(payload: Payload) -> int:
 
 
 def size_of(entry: Entry) -> int:
-    """Payload bytes of an entry, also if the payload is only in the log on disk."""
+    """Return the payload size of an entry in bytes, even if the payload is only on disk."""
     return entry.stored_bytes or payload_bytes(entry.payload)
 
 
 def follow_on(entries: Sequence[Entry], *, previous_index: int, previous_term: int) -> bool:
-    """Whether entries are contiguous after (previous_index, previous_term) and their terms never fall."""
+    """Return whether the entries directly follow the given position, without gaps and without a decreasing term."""
     index, term = previous_index, previous_term
     for entry in entries:
         index += 1
@@ -52,7 +52,7 @@ def follow_on(entries: Sequence[Entry], *, previous_index: int, previous_term: i
 
 
 class _Batch:
-    """A batch being written: the log is durable up to `last_index` once `number` is reported. Truncation lowers it."""
+    """A write in progress. When batch `number` completes, the log is durable up to `last_index`."""
 
     __slots__ = ("last_index", "number")
 
@@ -77,14 +77,16 @@ class Log:
     )
 
     def __init__(self, entries: Sequence[Entry], snapshot: SnapshotMeta | None, membership: Membership) -> None:
-        """`entries` and `snapshot` are what recovery found on disk. `membership` holds the configuration that the
-        replica was created with, and follows this log from now on. Raises `InvariantViolated` if entries and snapshot
-        contradict each other."""
+        """Build the log from the entries and snapshot that recovery found on disk.
+
+        `membership` starts with the replica's initial configuration, and the log keeps it up to date. Raises
+        `InvariantViolated` if the entries and the snapshot contradict each other.
+        """
         self.snapshot = snapshot
         self.base_index, self.base_term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
         kept = list(entries)
         if kept and kept[-1].index < self.base_index:
-            kept = []  # all of it is in the snapshot
+            kept = []  # The snapshot covers all entries.
         if kept and kept[0].index <= self.base_index:
             # Entries below the snapshot were kept for slow followers. The first one becomes the base.
             self.base_index, self.base_term = kept[0].index, kept[0].term
@@ -104,7 +106,7 @@ class Log:
         self._install: SnapshotMeta | None = None
         self.issued = self.flushed = self.last_index
         self.unloaded = max((entry.index for entry in kept if entry.stored_bytes), default=self.base_index)
-        """Payloads of commands up to here are not in memory."""
+        """The payloads of commands up to this index are not in memory."""
         self._writing: deque[_Batch] = deque()
 
     # --- reading ----------------------------------------------------------------------------------------------------
@@ -126,7 +128,7 @@ class Log:
         return self.snapshot.index if self.snapshot else 0
 
     def term(self, index: int) -> int | None:
-        """Term of the entry at `index`; None if it was compacted away or does not exist yet."""
+        """Return the term of the entry at `index`, or None if the entry was compacted or does not exist yet."""
         offset = index - self.base_index
         if 0 < offset <= len(self._entries):
             return self._entries[offset - 1].term
@@ -139,8 +141,11 @@ class Log:
     def slice(
         self, first: int, *, last: int | None = None, bytes_max: int, at_least_one: bool = True
     ) -> tuple[Entry, ...]:
-        """Entries from `first` up to `last` (default: the end), at most `ENTRIES_MAX`, and `bytes_max` of payload.
-        `first` must not be compacted away. Costs a copy of what is returned."""
+        """Return the entries from `first` to `last` (by default, to the end of the log) as a new tuple.
+
+        The result is limited to `ENTRIES_MAX` entries and `bytes_max` payload bytes. With `at_least_one`, the first
+        entry is returned even if it is larger. `first` must not be compacted.
+        """
         start = first - self.base_index - 1
         if start < 0:
             raise InvariantViolated(f"entry {first} was asked for, the log begins at {self.first_index}")
@@ -153,20 +158,23 @@ class Log:
         return tuple(entries[start : max(stop, start + at_least_one)])
 
     def bytes_above(self, index: int) -> int:
-        """Payload bytes of all entries above `index`."""
+        """Return the total payload size of the entries above `index`."""
         return self._ends[-1] - self._ends[min(max(0, index - self.base_index), len(self._entries))]
 
     def before_newest(self, bytes_max: int) -> int:
-        """The lowest index above which the log holds at most `bytes_max` payload bytes."""
+        """Return the lowest index above which the log holds at most `bytes_max` payload bytes."""
         return self.base_index + bisect_left(self._ends, self._ends[-1] - bytes_max)
 
     def start_of_term(self, term: int) -> int:
-        """Index of the first entry kept whose term is at least `term`; one past the end when there is none."""
+        """Return the index of the first retained entry whose term is at least `term`, or `last_index + 1` if none
+        is."""
         return self.first_index + bisect_left(self._entries, term, key=_term)
 
     def last_up_to(self, index: int, term: int) -> int:
-        """The highest index at which this log can equal one that has `term` at `index`. At most the base if no entry
-        that is kept qualifies."""
+        """Return the highest index at which this log can match another log whose entry `index` has the given term.
+
+        If no retained entry qualifies, the result is at most the base index.
+        """
         return min(index, self.start_of_term(term + 1) - 1)
 
     # --- writing ----------------------------------------------------------------------------------------------------
@@ -183,9 +191,15 @@ class Log:
             self._membership.appended(entry)
 
     def merge(self, entries: Sequence[Entry], *, commit_index: int) -> None:
-        """Append entries of the current leader. This log holds the one before them. Entries that it has already stay,
-        and so do those after them: only an entry of another term at the same index makes it truncate (Raft section
-        5.3)."""
+        """Append the leader's entries, truncating the log only at a conflict (Raft section 5.3).
+
+        The caller has checked that the log holds the entry before `entries`. A conflict is an entry with the same index
+        and a different term.
+
+        Example: entries 1 to 4 have terms [1, 1, 2, 2]. A delayed request with entry 2 of term 1 changes nothing.
+        Entries 3 and 4 must stay, because they may have been acknowledged. A request with entry 3 of term 3 conflicts,
+        and the terms become [1, 1, 3].
+        """
         new = self._first_new(entries)
         if new == len(entries):
             return
@@ -199,21 +213,20 @@ class Log:
         self._ends.extend(accumulate(map(size_of, entries), initial=self._ends.pop()))
 
     def _follow_configurations(self, entries: Sequence[Entry], *, above: int = 0) -> None:
-        """Configurations take effect when they are appended, committed or not (bug:
-        configuration_effective_at_apply)."""
+        """Activate each configuration as soon as it is appended (bug: configuration_effective_at_apply)."""
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION and entry.index > above:
                 self._membership.appended(entry)
 
     def _first_new(self, entries: Sequence[Entry]) -> int:
-        """Position of the first entry that this log does not hold (bug: truncate_on_append)."""
+        """Return the position in `entries` of the first entry that this log lacks (bug: truncate_on_append)."""
         for position, entry in enumerate(entries):
             if self.term(entry.index) != entry.term:
                 return position
         return len(entries)
 
     def _truncate(self, index: int, *, commit_index: int) -> None:
-        """Forget the entries at and above `index`."""
+        """Remove the entries at and above `index`."""
         if index <= commit_index:
             raise InvariantViolated(f"the leader's log disagrees at {index}, which is committed (up to {commit_index})")
         del self._entries[index - self.base_index - 1 :]
@@ -225,13 +238,18 @@ class Log:
         self._membership.truncated(index - 1)
 
     def _clip_writing(self, last_index: int) -> None:
-        """Batches being written no longer make entries above `last_index` durable (bug: late_acknowledgement)."""
+        """Stop writes in progress from marking entries above `last_index` as durable (bug: late_acknowledgement).
+
+        Example: batch 5 is writing entries 8 to 10 when a new leader overwrites entry 9. When batch 5 completes,
+        `flushed` rises only to 8, because the new entry 9 is not on disk yet. This holds even if the same entries
+        return later.
+        """
         for batch in self._writing:
             batch.last_index = min(batch.last_index, last_index)
 
     def restore(self, meta: SnapshotMeta, *, commit_index: int) -> None:
-        """Replace the whole log by a snapshot. It counts as durable once its batch is."""
-        # The snapshot contains all committed entries. Entries above them may differ from those that it stands for.
+        """Replace the entire log with a snapshot. The snapshot counts as durable once its write batch completes."""
+        # The snapshot contains all committed entries, but it may disagree with this log's uncommitted entries.
         self.flushed = min(self.flushed, commit_index)
         self._clip_writing(commit_index)
         self._entries, self._ends = [], [0]
@@ -241,7 +259,7 @@ class Log:
         self._membership.restored(meta.index, meta.configuration)
 
     def compact(self, meta: SnapshotMeta, *, keep_from: int) -> None:
-        """A durable snapshot replaces the entries below `keep_from` (at most meta.index + 1)."""
+        """Discard the entries below `keep_from` (at most `meta.index + 1`), which the durable snapshot covers."""
         if keep_from > meta.index + 1 or self.term(meta.index) != meta.term:
             raise InvariantViolated(f"snapshot ({meta.term}, {meta.index}) does not fit the log, keep from {keep_from}")
         self.snapshot = meta
@@ -256,8 +274,9 @@ class Log:
         self.base_index, self.base_term = base, term
 
     def _check_configuration(self, meta: SnapshotMeta) -> None:
-        """A snapshot carries the configuration in force at its index, not a later or an earlier one (bug:
-        snapshot_keeps_stale_configuration)."""
+        """Check that the snapshot holds the configuration that was active at its index (bug:
+        snapshot_keeps_stale_configuration).
+        """
         found = self._membership.at(meta.index)
         if encode_configuration(meta.configuration) != encode_configuration(found):
             raise InvariantViolated(
@@ -267,8 +286,10 @@ class Log:
     # --- memory -----------------------------------------------------------------------------------------------------
 
     def unload(self, up_to: int) -> None:
-        """Drop the payloads of durable commands up to that index from memory; the host's log on disk keeps them.
-        Configurations stay, because membership depends on them."""
+        """Drop the payloads of durable commands up to `up_to` from memory. The host's log on disk keeps them.
+
+        Configuration entries keep their payloads, because the membership depends on them.
+        """
         up_to, entries, base = min(up_to, self.flushed), self._entries, self.base_index
         for position in range(max(0, self.unloaded - base), up_to - base):
             entries[position] = entries[position].left_out()
@@ -277,11 +298,11 @@ class Log:
     # --- durability -------------------------------------------------------------------------------------------------
 
     def unissued(self) -> bool:
-        """Whether there is anything that was not handed out to be written."""
+        """Return whether any entry or snapshot has not yet been handed to the host for writing."""
         return self.issued < self.last_index or self._install is not None
 
     def issue(self, number: int, *, bytes_max: int) -> tuple[SnapshotMeta | None, tuple[Entry, ...]]:
-        """Hand out what is to be written under this batch number: a snapshot's meta and entries."""
+        """Return the snapshot metadata and the entries to write in batch `number`."""
         install, self._install = self._install, None
         entries: tuple[Entry, ...] = ()
         if self.issued < self.last_index:
@@ -292,6 +313,6 @@ class Log:
         return install, entries
 
     def durable(self, number: int) -> None:
-        """All batches up to `number` are durable."""
+        """Record that all batches up to `number` are durable."""
         while self._writing and self._writing[0].number <= number:
             self.flushed = max(self.flushed, self._writing.popleft().last_index)

@@ -1,10 +1,12 @@
-"""Who belongs to the group, and in which order of preference: the configurations in one replica's log.
+"""Track the configurations in one replica's log: the group's members and their order of preference.
 
-Owns: the configuration in force, and earlier ones that may be needed again. Invariants: the configuration in force is
-the last one in the log, committed or not; if the log holds none, it is the snapshot's, or the one that the replica was
-created with. A configuration takes effect when its entry is appended, and ends when the entry is truncated; a snapshot
-that replaces the log replaces all of them (bugs: configuration_effective_at_apply, snapshot_keeps_stale_configuration).
-Only the log reports these events. Must not know: terms, roles, what is being changed and why.
+The active configuration is the last one in the log, committed or not. If the log has none, the snapshot's configuration
+or the replica's initial configuration is active. A snapshot that replaces the log also replaces all of its
+configurations (bugs: configuration_effective_at_apply, snapshot_keeps_stale_configuration). Only `Log` reports these
+changes.
+
+Example: entry 8 adds learner 4, which is a member as soon as the entry is appended. If a new leader overwrites entry 8,
+the previous configuration becomes active again.
 """
 
 from __future__ import annotations
@@ -17,16 +19,18 @@ from paramserver.consensus.core.interface import Configuration, Entry, ReplicaId
 
 
 class MemberStatus(IntEnum):
-    """What a replica is, as far as this log knows."""
+    """A replica's standing in the group, according to the local log."""
 
     MEMBER = 1
-    """In the configuration in force, or in an earlier one until its successor is known to be committed: a leader that
-    is not in the final configuration leads until that is committed (dissertation section 4.2.2)."""
+    """The replica is in the active configuration, or in an earlier one whose successor is not known to be committed. A
+    leader that is being removed leads until the final configuration commits (dissertation section 4.2.2).
+    """
     UNKNOWN = 2
-    """Never a member as far as this log goes. It may have joined after the end of this log, so its requests are handled
-    (dissertation section 4.1)."""
+    """The local log has never listed the replica. It may have joined through a later entry, so its requests are handled
+    (dissertation section 4.1).
+    """
     REMOVED = 3
-    """A committed configuration says that it was a member and left. Removed replicas never come back."""
+    """A committed configuration shows that the replica has left. Removed replicas never return."""
 
 
 class Membership:
@@ -35,17 +39,17 @@ class Membership:
     __slots__ = ("_history", "configuration", "index", "me", "members", "peers", "voters")
 
     def __init__(self, me: ReplicaId, configuration: Configuration) -> None:
-        """The one that the replica begins with. Raises `ValueError` for a configuration that can't be."""
+        """Start from the replica's initial configuration. Raises `ValueError` if it is invalid."""
         problem = problem_of(configuration)
         if problem:
             raise ValueError(f"configuration of replica {me}: {problem}")
         self.me = me
         self._history: list[tuple[int, Configuration]] = [(0, configuration)]
-        """(index, configuration), ascending. The first stands for all before it: it can't be truncated."""
+        """(index, configuration) pairs in ascending order. The first pair is the base and is never truncated."""
         self._adopt()
 
     def _adopt(self) -> None:
-        """The last one is in force."""
+        """Activate the last configuration in the history."""
         self.index, self.configuration = self._history[-1]
         configuration = self.configuration
         self.voters = tuple(dict.fromkeys((*configuration.voters, *configuration.outgoing)))
@@ -53,11 +57,13 @@ class Membership:
         self.members = members_of(configuration)
         self.peers = tuple(member for member in (*self.voters, *configuration.learners) if member != self.me)
 
-    # --- what happens to the log ------------------------------------------------------------------------------------
+    # --- changes to the log -----------------------------------------------------------------------------------------
 
     def appended(self, entry: Entry) -> None:
-        """A configuration entry stands at the end of the log. Raises `InvariantViolated` when it does not decode: those
-        that come from peers were looked at before."""
+        """Activate a configuration entry that was just appended.
+
+        Raises `InvariantViolated` if it does not decode, because entries from peers have already been validated.
+        """
         try:
             configuration = decode_configuration(entry.payload)
         except ValueError as error:
@@ -66,15 +72,17 @@ class Membership:
         self._adopt()
 
     def truncated(self, last_index: int) -> None:
-        """The log ends at `last_index` now."""
+        """Discard the configurations above `last_index`, where the log now ends."""
         if self.index > last_index:
             first, *rest = self._history
             self._history = [first, *(one for one in rest if one[0] <= last_index)]
             self._adopt()
 
     def restored(self, index: int, configuration: Configuration) -> None:
-        """A snapshot replaced the whole log, with all configurations in it, committed or not (bug:
-        snapshot_keeps_stale_configuration). Raises `ValueError` for an invalid configuration."""
+        """Replace all configurations, committed or not, with a snapshot's (bug: snapshot_keeps_stale_configuration).
+
+        Raises `ValueError` for an invalid configuration.
+        """
         problem = problem_of(configuration)
         if problem:
             raise ValueError(f"configuration of a snapshot at {index}: {problem}")
@@ -82,21 +90,21 @@ class Membership:
         self._adopt()
 
     def compacted(self, index: int) -> None:
-        """The log was compacted: configurations at lower indexes are not needed any more."""
+        """Discard the configurations that were superseded at or below `index`."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             del self._history[0]
 
-    # --- questions --------------------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------------------
 
     def at(self, index: int) -> Configuration:
-        """The last one at or below `index`, which must not be below the snapshot's."""
+        """Return the configuration that was active at `index`, which must not be below the snapshot's index."""
         found = next((one for at, one in reversed(self._history) if at <= index), None)
         if found is None:
             raise InvariantViolated(f"the configuration at {index} is not known any more")
         return found
 
     def committed(self, commit_index: int) -> tuple[int, Configuration]:
-        """The last configuration known to be committed, and the index of its entry."""
+        """Return the index and contents of the last configuration that is known to be committed."""
         return next((one for one in reversed(self._history) if one[0] <= commit_index), self._history[0])
 
     def status_of(self, replica: ReplicaId, *, commit_index: int) -> MemberStatus:
@@ -110,13 +118,15 @@ class Membership:
         return MemberStatus.UNKNOWN
 
     def left(self, *, commit_index: int) -> bool:
-        """Whether this replica's own log says that it was removed."""
+        """Return whether the local log shows that this replica was removed."""
         return self.status_of(self.me, commit_index=commit_index) is MemberStatus.REMOVED
 
     def may_lead(self, *, commit_index: int) -> bool:
-        """Whether this replica is a voter, or was one until a configuration that is not known to be committed. Such a
-        replica may be the only one left whose log holds that configuration: then nobody else can win an election and
-        commit it (dissertation section 4.2.2)."""
+        """Return whether this replica is a voter, or its removal as a voter is not known to be committed.
+
+        A replica that is being removed may hold the only remaining copy of the new configuration. No other replica can
+        then win an election and commit it (dissertation section 4.2.2).
+        """
         if self.votes():
             return True
         for index, configuration in reversed(self._history):
@@ -127,12 +137,14 @@ class Membership:
         return False
 
     def votes(self) -> bool:
-        """Whether this replica is a voter in the configuration in force."""
+        """Return whether this replica is a voter in the active configuration."""
         return self.me in self.voters
 
     def place(self, *, without: ReplicaId = 0) -> int:
-        """This voter's place in the order of preference, from 0. The replica `without` is not counted (a lost leader,
-        which will not campaign). A learner's place is behind all voters."""
+        """Return this replica's position in the order of preference, counted from 0. Learners come after all voters.
+
+        The replica `without` is skipped. It is a lost leader, which will not campaign.
+        """
         place = 0
         for voter in self.voters:
             if voter == self.me:

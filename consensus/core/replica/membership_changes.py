@@ -1,11 +1,15 @@
-"""Which changes of membership are possible, by which steps, and why others are not.
+"""Validate a membership change and compute its steps (Raft section 6; dissertation sections 4.2 and 4.3).
 
-Owns: the arithmetic of a change (Raft section 6; dissertation sections 4.2 and 4.3). Pure functions over
-configurations. Invariants: two consecutive configurations share an electorate, so their quorums overlap; a new voter
-was a learner before; no id is used twice (I1 replica-identity). Must not know: logs, messages, time.
+All functions are pure. A change of voters passes through a joint configuration, in which every decision needs a
+majority of the old voters and a majority of the new voters. A change to only the learners, the homes (the nodes that
+host the replicas) or the order of voters takes a single step.
 
-    plain ──(voters change)──> joint: both majorities decide ──(committed)──> plain
-    plain ──(only learners, homes or the order of voters change)──> plain
+Example: voters {1, 2, 3} change to {3, 4, 5}. With a direct switch, {1, 2} and {4, 5} could each elect a leader in the
+same term. In the joint configuration neither pair is a quorum, but {2, 3, 4} is. Once the joint configuration commits,
+the leader appends {3, 4, 5}.
+
+Invariants: two consecutive configurations share a set of voters, so their quorums overlap. Every new voter was a
+learner first. No replica ID is used twice (I1 replica-identity).
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from paramserver.consensus.core.quorum import majority
 
 
 def target_of(current: Configuration, change: MembershipChange) -> Configuration:
-    """The final configuration of the change. It may be invalid; `static_problem` says so."""
+    """Return the final configuration of the change. Use `static_problem` to check whether it is valid."""
     members = {*change.voters, *change.learners}
     homes = {home.replica: home for home in (*_homes_of(members, current.homes), *change.homes)}
     return Configuration(
@@ -31,7 +35,7 @@ def target_of(current: Configuration, change: MembershipChange) -> Configuration
 
 
 def first_step(current: Configuration, target: Configuration) -> Configuration:
-    """The configuration to append: the target itself when it has the same voters, else the joint one."""
+    """Return the configuration to append first. This is `target` if the voters stay the same, or else a joint one."""
     if set(current.voters) == set(target.voters):
         return target
     joint = replace(target, outgoing=current.voters)
@@ -40,7 +44,7 @@ def first_step(current: Configuration, target: Configuration) -> Configuration:
 
 
 def final_step(joint: Configuration) -> Configuration:
-    """The configuration that ends a joint one."""
+    """Return the configuration that follows a joint configuration."""
     final = replace(joint, outgoing=())
     return replace(final, homes=_homes_of(members_of(final), joint.homes))
 
@@ -50,7 +54,7 @@ def _homes_of(members: Collection[ReplicaId], homes: Iterable[Home]) -> tuple[Ho
 
 
 def same(one: Configuration, other: Configuration) -> bool:
-    """Whether a change from one to the other would change nothing."""
+    """Return whether both configurations have the same voters (in the same order), learners and homes."""
     return (
         one.voters == other.voters
         and set(one.learners) == set(other.learners)
@@ -59,7 +63,7 @@ def same(one: Configuration, other: Configuration) -> bool:
 
 
 def static_problem(current: Configuration, target: Configuration, change: MembershipChange) -> str:
-    """Why the change can never be made, in words; empty when it can. `current` is not joint."""
+    """Return the reason why the change can never be made, or an empty string. `current` must not be joint."""
     if not target.voters:
         return f"a group needs at least one voter; the change would remove {_names(current.voters)} and leave none"
     problem = problem_of(target)
@@ -91,8 +95,11 @@ def _home_problem(current: Configuration, change: MembershipChange) -> str:
 
 
 def quorum_problem(current: Configuration, target: Configuration, reachable: Collection[ReplicaId]) -> str:
-    """Why the change would leave the group without a quorum, during it or after it: then the group could commit nothing
-    until silent replicas answer. Empty when majorities of the old and of the new voters are reachable."""
+    """Return the reason why the change would leave the group without a quorum, or an empty string.
+
+    A majority of the old voters and a majority of the new voters must be reachable. Otherwise the group could commit
+    nothing until the unreachable replicas return.
+    """
     if set(current.voters) == set(target.voters):
         return ""
     doing = _what(current, target)

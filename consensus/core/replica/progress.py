@@ -1,12 +1,13 @@
-"""What a leader knows of one peer, and which requests to it are in flight.
+"""Track how much of the leader's log one peer holds, and which requests to it are in flight.
 
-Owns: match and next index, the window of unanswered requests. Invariants: match < next; the peer holds the leader's log
-up to `match_index` durably; that index never falls unless the peer restarts, which resets everything (C4 incarnations);
-entries in flight are not sent again (bug: resend_in_flight). Must not know: messages, terms, commit.
+The peer durably holds the log up to `match_index`, which is always below `next_index`. The match index decreases only
+when the peer restarts (C4 incarnations). Entries in flight are not sent again (bug: resend_in_flight).
 
-    PROBE      it is not known where the logs agree: one small request at a time
-    REPLICATE  it is known: requests follow each other up to the window's bounds, and `next_index` runs ahead
-    SNAPSHOT   the next entry that the peer needs was compacted away: nothing is sent until the host reports
+A peer is in one of three states:
+
+* PROBE: the leader does not know where the logs agree, and sends one small request at a time.
+* REPLICATE: the leader pipelines requests until the window of unacknowledged requests is full.
+* SNAPSHOT: the peer's next entry was compacted. The leader sends no entries until the snapshot transfer ends.
 """
 
 from __future__ import annotations
@@ -51,38 +52,40 @@ class Progress:
     def __init__(self, replica: ReplicaId, *, next_index: int) -> None:
         self.replica = replica
         self.contact = False
-        """It answered since the last check-quorum, and is not forgetful."""
+        """The peer has responded since the last check-quorum, and is not forgetful."""
         self.silence_ms = 0
-        """Time since its last answer, or since this leadership began."""
+        """The time since the peer's last response, or since this leadership began."""
         self.round = 0
-        """The latest heartbeat round that it answered, as a follower of this leader."""
+        """The latest heartbeat round of this leader to which the peer responded."""
         self.doubted_round = 0
-        """The heartbeat round under way when it last had reason to doubt that this leader lives."""
+        """The heartbeat round during which the peer last had reason to suspect that this leader had failed."""
         self.sent_index = next_index - 1
-        """The last entry that it was ever sent."""
+        """The highest index ever sent to the peer."""
         self.beat_index = next_index - 1
-        """The same when the last heartbeat was due."""
+        """The value of `sent_index` when the last heartbeat was due."""
         self.commit_sent = 0
-        """The highest commit index that it was sent together with the entries up to there."""
+        """The highest commit index that the peer was sent along with the entries up to that index."""
         self.forget(next_index)
 
     def forget(self, next_index: int) -> None:
-        """A new term began, or the peer restarted: nothing that it said before counts."""
+        """Discard everything that the peer has reported, because a new term began or the peer restarted."""
         self.match_index = 0
         self.unapplied = 0
-        """The entries that it held but had not applied when it last responded to a heartbeat."""
+        """The number of entries that the peer had not applied at its last heartbeat response."""
         self.answered = False
-        """It answered since it was last started."""
+        """The peer has responded since it last started."""
         self.forgetful = False
-        """It says that it may have lost entries it acknowledged, so it counts for nothing."""
+        """The peer reports that it may have lost acknowledged entries, so it does not count towards quorums."""
         self.window: deque[tuple[int, int]] = deque()
-        """(last index, payload bytes) of unanswered requests, oldest first."""
+        """The (last index, payload bytes) of each unacknowledged request, oldest first."""
         self.probe(next_index)
 
     def record_answer(self, *, forgetful: bool) -> bool:
-        """The peer answered. True when it has just stopped being forgetful, so that what it holds counts from now on.
-        Between two starts of the peer that happens once; a later answer that says `forgetful` was overtaken on its
-        way, and is not believed."""
+        """Record a response. Return True if the peer has just stopped being forgetful, so that its log counts again.
+
+        This happens at most once per run of the peer. A later response with `forgetful` set was delayed in transit, so
+        its flag is ignored.
+        """
         recovers = self.forgetful and not forgetful
         self.forgetful = forgetful and (self.forgetful or not self.answered)
         self.answered = True
@@ -91,9 +94,12 @@ class Progress:
         return recovers
 
     def beat(self) -> bool:
-        """A heartbeat is due. False if it may be left out: the peer holds entries that were sent since the last one was
-        due, so it has heard this leader since; and it has no reason to doubt that the leader lives, which entries
-        would not remove (C2 closed-connection)."""
+        """Record that a heartbeat is due, and return whether this peer needs it.
+
+        The peer does not need it if it has acknowledged entries that were sent since the last heartbeat was due. A
+        forgetful peer always needs it. So does a peer that suspects the leader has failed, because only a heartbeat
+        clears that suspicion (C2 closed-connection).
+        """
         heard = self.match_index > self.beat_index and self.state is ProgressState.REPLICATE
         self.beat_index = self.sent_index
         return not heard or self.forgetful or self.round <= self.doubted_round
@@ -110,9 +116,9 @@ class Progress:
         self.quiet_ms = 0
         self.commit_sent = 0
         self.untold_ms = 0
-        """How long there has been a commit that it was not told of."""
+        """How long the peer has gone without being told of the latest commit."""
         self.streak = 0
-        """Announcements since one last waited in vain for new entries (`replication.STREAK`)."""
+        """The number of commit announcements since the last extended wait expired (see `replication.STREAK`)."""
 
     def wait_for_snapshot(self) -> None:
         self.state = ProgressState.SNAPSHOT
@@ -125,7 +131,7 @@ class Progress:
         self.probe_end = last_index
 
     def sent(self, last_index: int, payload_bytes: int) -> None:
-        """A request with entries up to `last_index` went out in REPLICATE."""
+        """Record that entries up to `last_index` were sent in the REPLICATE state."""
         if not self.window:
             self.quiet_ms = 0
         self.window.append((last_index, payload_bytes))
@@ -136,8 +142,10 @@ class Progress:
         return len(self.window) >= messages_max or self.window_bytes >= bytes_max
 
     def matched(self, index: int, *, probed: bool) -> bool:
-        """The peer holds everything up to `index` durably. True when that is news, or ends a probe. `probed`: it
-        accepted an append request, which may be the probe."""
+        """Record that the peer durably holds the log up to `index`. Return True if this is new or ends a probe.
+
+        `probed` means that the peer accepted an append request, which may have been the probe.
+        """
         news = index > self.match_index
         if news:
             self.match_index = index
@@ -145,7 +153,7 @@ class Progress:
             while self.window and self.window[0][0] <= index:
                 self.window_bytes -= self.window.popleft()[1]
         if self.state is ProgressState.REPLICATE:
-            # A late answer to a request that was sent before a probe may report more than the probe assumed.
+            # A late response to a request from before the probe may report more than the probe assumed.
             self.next_index = max(self.next_index, self.match_index + 1)
         elif self.state is ProgressState.PROBE and self.match_index >= self.next_index - 1 and (probed or news):
             self._replicate()
@@ -153,7 +161,7 @@ class Progress:
         return news
 
     def _replicate(self) -> None:
-        """It is known where the logs agree. The probe's entries arrived, but may not be durable there yet."""
+        """Switch to REPLICATE after a successful probe. The probe's entries may not be durable at the peer yet."""
         carried = self.probe_end
         self.state = ProgressState.REPLICATE
         self.probing = False
@@ -162,8 +170,7 @@ class Progress:
             self.sent(carried, 0)
 
     def rejected(self, retry_index: int) -> bool:
-        """The peer lacks the entry before a request, and should be tried at `retry_index` next. False for a late answer
-        that changes nothing."""
+        """Probe at `retry_index` after a rejection. Return False if the rejection is outdated and changes nothing."""
         if self.state is ProgressState.SNAPSHOT:
             return False
         if retry_index >= self.next_index:

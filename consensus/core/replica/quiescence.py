@@ -1,20 +1,18 @@
-"""Groups that sleep while nothing happens (C5 quiescence).
+"""Put an idle group to sleep, so that it sends no heartbeats (C5 quiescence).
 
-Owns: whether this replica is asleep, and when it falls asleep and wakes. Invariants:
+Invariants:
 
-* a leader sleeps only when all entries are committed, every member holds them, learners too, and each member answered a
-  heartbeat that announced the sleep;
-* a follower sleeps on such a heartbeat only if its log ends at the announced index, and is durable, verified and
-  committed up to there;
-* any event wakes the group;
-* a leader that slept refuses votes to others only after a quorum has confirmed it again (bug:
+* A leader sleeps only when all entries are committed, every member holds them, and every member has responded to a
+  heartbeat that announced the sleep. This includes learners, because a sleeping leader sends nothing.
+* A follower sleeps on such a heartbeat only if its log ends at the announced index and is entirely durable, verified
+  and committed.
+* Any event wakes the group.
+* After it wakes, a leader rejects other candidates only once a quorum has confirmed it again (bug:
   quiesced_leader_protects_itself).
 
-Must not know: how the host watches nodes on behalf of sleeping groups.
-
-A learner that lacks entries keeps the group awake as a voter does, because a sleeping leader sends nothing. A sleeping
-leader gets no ticks either, so it can't notice that it lost its quorum (bug: leader_without_quorum_goes_on). The host
-therefore wakes it when a member's connection closes or its node falls silent, and check-quorum starts from zero.
+A sleeping leader gets no ticks, so it cannot notice that it has lost its quorum (bug: leader_without_quorum_goes_on).
+The host therefore wakes it when a member's connection closes or a member's node stops responding. Check-quorum then
+restarts.
 """
 
 from __future__ import annotations
@@ -69,19 +67,20 @@ class Quiescence:
         self.stop()
 
     def stop(self) -> None:
-        """The role, the term or the leader changed."""
+        """Reset the state after a change of role, term or leader."""
         self.asleep = False
         self._idle_ms = 0
         self._round = 0
-        """At a leader the first heartbeat round that announced the sleep, at a follower the last one; 0: none did."""
+        """The first (at a leader) or last (at a follower) heartbeat round that announced the sleep, or 0."""
         self._wake_round = 0
-        """At a leader that slept: its leadership is confirmed when a quorum answers this round. 0: it is confirmed."""
+        """The heartbeat round that a quorum must respond to after this leader woke, or 0 once leadership is confirmed.
+        """
         self._replication.quiesce = False
 
     # --- falling asleep ---------------------------------------------------------------------------------------------
 
     def tick(self, elapsed_ms: int, *, busy: bool) -> None:
-        """At a leader. `busy`: reads or a transfer of leadership are under way."""
+        """Advance a leader's idle timer. `busy` means that reads or a leadership transfer are in progress."""
         config = self._state.config
         if not config.quiesce_after_ms:
             return
@@ -100,7 +99,7 @@ class Quiescence:
             self.asleep = True
 
     def _all_done(self) -> bool:
-        """Whether every member is connected and holds all entries, and all are committed."""
+        """Return whether all entries are committed, and every member is connected and holds them."""
         state, last = self._state, self._state.log.last_index
         if not self.leadership_confirmed() or self._commit.index != last or state.log.flushed != last:
             return False
@@ -115,8 +114,10 @@ class Quiescence:
         )
 
     def handle_heartbeat(self, heartbeat: Heartbeat, *, verified: int, busy: bool) -> None:
-        """Fall asleep if the leader's heartbeat says so and nothing is left to do here. `verified`: this follower's log
-        is known to equal the leader's up to there."""
+        """Fall asleep if the heartbeat announces sleep and this follower has no work left.
+
+        `verified` is the index up to which this log is known to match the leader's log.
+        """
         state, last = self._state, self._state.log.last_index
         may = not busy and not state.storage_stalled and not self._disconnected(heartbeat.sender)
         done = last == heartbeat.commit == self._commit.index == verified == state.log.flushed
@@ -127,7 +128,7 @@ class Quiescence:
     # --- waking -----------------------------------------------------------------------------------------------------
 
     def wakes(self, message: AnyMessage) -> bool:
-        """Whether a message means that something happened, and was not merely under way when the group fell asleep."""
+        """Return whether a message signals new activity. Messages left in flight from before the sleep do not."""
         state = self._state
         if isinstance(message, VoteRequest | Prepare | ReadRequest | RejoinRequest):
             return True
@@ -172,7 +173,7 @@ class Quiescence:
         return slept
 
     def leadership_confirmed(self) -> bool:
-        """At a leader: whether it has not slept, or a quorum has followed it since it woke."""
+        """Return whether this leader has never slept, or a quorum has responded to it since it woke."""
         if self._wake_round and self._replication.confirmed_round() >= self._wake_round:
             self._wake_round = 0
         return self._wake_round == 0

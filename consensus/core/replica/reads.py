@@ -1,20 +1,23 @@
-"""Linearizable reads: an index that state must reach before it may answer (ReadIndex, dissertation section 6.4).
+"""Find the index that a replica must apply before it serves a linearizable read (ReadIndex, dissertation section 6.4).
 
-Owns: reads that wait, from this replica's host and from other replicas, and the answers for the host. Invariants:
+The leader registers a read at its current commit index. It then confirms that it still leads with a heartbeat round,
+which is a numbered set of heartbeats, one per peer.
 
-* a read is confirmed by a heartbeat round that this leader began after it registered the read (bug:
-  read_rides_on_an_old_round), and that a quorum answered in the same term;
-* that round is identified by the leader's own (term, round), never by a number that the reader chose (bug:
-  read_confirmed_by_its_own_number);
-* no read is registered before an entry of the leader's own term is committed, nor during a transfer of leadership (bug:
-  read_before_own_commit);
-* each read gets exactly one answer (bug: reads_dropped_in_silence).
+Example: A leads term 2 with commit index 10, and has sent round 7 when a read arrives. Responses to round 7 prove
+nothing, because the peers may have elected B and committed entry 11 since they responded. A therefore sends round 8,
+and returns index 10 once a quorum responds to that round in term 2.
 
-Must not know: what is read, when it is applied.
+Invariants:
 
-Many reads share a round. Reads that come while a round is under way wait for the next one, which begins when the
-current one is confirmed or when a heartbeat is due, whichever is sooner. So reads cause at most one round in each round
-trip, whatever the load.
+* Only a round that starts after the read arrives can confirm the read (bug: read_rides_on_an_old_round).
+* The leader's own term and round number identify the round. The reader's token does not (bug:
+  read_confirmed_by_its_own_number).
+* The leader registers no read before it commits an entry of its own term, or during a leadership transfer (bug:
+  read_before_own_commit).
+* Each read gets exactly one result (bug: reads_dropped_in_silence).
+
+Many reads share a round. Reads that arrive during a round wait for the next round, which starts when the current one is
+confirmed or a heartbeat is due. Reads therefore cause at most one round per round trip under any load.
 """
 
 from __future__ import annotations
@@ -29,15 +32,18 @@ from paramserver.consensus.core.replica.state import ReplicaState
 from paramserver.consensus.core.replica.transfer import Transfer
 
 PATIENCE_TIMEOUTS = 10
-"""Election timeouts after which a read is refused. If the leader is gone, check-quorum or a new leader ends the read
-within one or two timeouts. This bound is for requests and answers that are lost on an open connection. It must leave
-room for round trips longer than an election timeout, because a leader with such connections still leads."""
+"""The number of election timeouts after which a waiting read is rejected.
+
+If the leader is gone, check-quorum or a new leader ends the read within one or two timeouts. This limit handles
+messages that are lost on an open connection. It must allow round trips longer than an election timeout, because a
+leader can stay in office on such slow connections.
+"""
 _COUNTER_BITS = 32
 _INCARNATION_MASK = 2**31 - 1
 
 
 class _Read:
-    """`origin`: the replica that forwarded it; 0 for this replica's host."""
+    """A waiting read. `origin` is the replica that forwarded the read, or 0 for a local read."""
 
     __slots__ = ("asked_ms", "origin", "token")
 
@@ -48,7 +54,7 @@ class _Read:
 
 
 class _Round:
-    """Reads that wait for a quorum to answer the heartbeat round `number` or a later one."""
+    """The reads that wait for a quorum to respond to heartbeat round `number` or a later round."""
 
     __slots__ = ("index", "number", "reads", "sent_ms")
 
@@ -88,16 +94,16 @@ class Reads:
         self._replication = replication
         self._transfer = transfer
         self._now_ms = 0
-        """Time as the core was told of it."""
+        """The total time that `tick` has reported."""
         self._counter = 0
         self._waiting: deque[_Read] = deque()
         """At the leader: reads that the next round will confirm."""
         self._rounds: deque[_Round] = deque()
-        """At the leader: rounds under way with their reads, oldest first."""
+        """At the leader: the unconfirmed rounds and their reads, oldest first."""
         self._forwarded: dict[int, tuple[int, int]] = {}
-        """At other replicas: number of the request -> (the host's token, time of the request), oldest first."""
+        """At other replicas: maps each request number to (the host's token, the time of the request), oldest first."""
         self.results: list[ReadResult] = []
-        """Answers for the host."""
+        """The results that the host has not collected yet."""
 
     def __len__(self) -> int:
         return len(self._waiting) + sum(len(one.reads) for one in self._rounds) + len(self._forwarded)
@@ -105,7 +111,7 @@ class Reads:
     # --- new reads --------------------------------------------------------------------------------------------------
 
     def begin(self, token: int) -> None:
-        """This replica's host wants to read."""
+        """Start a read for this replica's host."""
         state = self._state
         if len(self) >= state.config.reads_max or state.forgetful:
             self._refuse(_Read(0, token, self._now_ms))
@@ -117,7 +123,7 @@ class Reads:
             self._refuse(_Read(0, token, self._now_ms))
 
     def handle_read_request(self, request: ReadRequest) -> None:
-        """Another replica forwarded a read to this leader."""
+        """Handle a read that another replica forwarded."""
         read = _Read(request.sender, request.token, self._now_ms)
         if self._state.role is not Role.LEADER or len(self) >= self._state.config.reads_max:
             self._refuse(read)
@@ -133,30 +139,33 @@ class Reads:
     # --- at the leader ----------------------------------------------------------------------------------------------
 
     def send_due(self) -> None:
-        """Answer confirmed reads. Begin a round for those that wait, unless one is under way."""
+        """Complete the confirmed reads. Start a round for the waiting reads unless a round is in progress."""
         if self._rounds:
             self._confirm()
         if self._waiting and not self._rounds and self._may_register():
             self._replication.heartbeat()
-            self._confirm()  # a group of one voter confirms itself
+            self._confirm()  # A sole voter is its own quorum.
 
     def round_begins(self, number: int) -> None:
-        """A heartbeat round is about to be sent, for whatever reason: it confirms all reads that wait."""
+        """Attach all waiting reads to the heartbeat round that is about to be sent."""
         if not self._waiting or not self._may_register():
             return
         reads, self._waiting = list(self._waiting), deque()
         self._rounds.append(_Round(number, self._commit.index, self._now_ms, reads))
 
     def _may_register(self) -> bool:
-        """Whether the commit index is a valid read index: it covers everything committed by earlier leaders once an
-        entry of this leader's term is committed (dissertation section 6.4, step 1)."""
+        """Return whether the commit index is a valid read index (dissertation section 6.4, step 1).
+
+        Example: the old leader committed entry 10, but the new leader only knows commit index 8. A read at index 8
+        would miss two writes. Once the new leader commits its no-op at index 11, its commit index covers them.
+        """
         return self._own_term_committed() and not self._transfer.blocks_reads()
 
     def _own_term_committed(self) -> bool:
         return self._state.role is Role.LEADER and self._commit.index >= self._replication.noop_index
 
     def _confirmed_round(self) -> int:
-        """The last round that a quorum answered, in this term."""
+        """Return the last round to which a quorum responded in this term."""
         return self._replication.confirmed_round()
 
     def _confirm(self) -> None:
@@ -166,13 +175,13 @@ class Reads:
             for read in done.reads:
                 self._answer(read, done.index, self._now_ms - done.sent_ms)
 
-    # --- elsewhere --------------------------------------------------------------------------------------------------
+    # --- at other replicas ------------------------------------------------------------------------------------------
 
     def _forward(self, token: int) -> None:
         state = self._state
         self._counter += 1
-        # A number is never used twice, not even after a restart. Otherwise a late answer could be taken for that of a
-        # later read (bug: read_confirmed_by_its_own_number).
+        # Request numbers are never reused, even after a restart. Otherwise a late response could complete a newer read
+        # (bug: read_confirmed_by_its_own_number).
         number = (state.incarnation & _INCARNATION_MASK) << _COUNTER_BITS | self._counter
         self._forwarded[number] = (token, self._now_ms)
         self._durability.send_durable(
@@ -189,14 +198,14 @@ class Reads:
             self.results.append(ReadResult(found[0], answer.index, answer.age_ms))
 
     def connection_closed(self, replica: ReplicaId) -> None:
-        """Requests and answers that were under way on that connection are lost."""
+        """Reject the forwarded reads if the connection to the leader closed, because their messages are lost."""
         if replica == self._state.leader:
             self._refuse_forwarded()
 
-    # --- ends -------------------------------------------------------------------------------------------------------
+    # --- finishing reads --------------------------------------------------------------------------------------------
 
     def tick(self, elapsed_ms: int) -> None:
-        """Refuse reads that have waited too long."""
+        """Reject reads that have waited too long."""
         self._now_ms += elapsed_ms
         before = self._now_ms - PATIENCE_TIMEOUTS * self._state.config.election_timeout_ms
         while self._waiting and self._waiting[0].asked_ms <= before:
@@ -212,8 +221,7 @@ class Reads:
             self.results.append(ReadResult(token, refused=True))
 
     def stop(self) -> None:
-        """The leader changed or is handing over: refuse all reads that wait, because they can't be confirmed any
-        more."""
+        """Reject all waiting reads. They cannot be confirmed after a leader change or during a leadership transfer."""
         rounds, self._rounds = self._rounds, deque()
         waiting, self._waiting = self._waiting, deque()
         for one in rounds:

@@ -1,11 +1,15 @@
-"""A leader that changes who belongs to the group (Raft section 6; dissertation sections 4.2 and 4.3).
+"""Carry out membership changes at the leader (Raft section 6; dissertation sections 4.2 and 4.3).
 
-Owns: when a change is refused, the configuration entries that carry it out, and what a leader does once one is
-committed. Invariants: one change at a time; none before the leader committed an entry of its own term (bug:
-change_before_own_term); a new voter was a learner that caught up; as soon as a joint configuration is committed, the
-current leader appends the final one; a leader that is not in the final configuration leads until that is committed,
-without counting itself, and then hands over or steps down. Must not know: how configurations take effect
-(membership.py), which changes make sense (membership_changes.py).
+Invariants:
+
+* Only one change runs at a time.
+* A leader starts no change before it commits an entry of its own term (bug: change_before_own_term).
+* A new voter must be a learner that has caught up.
+* As soon as a joint configuration commits, the current leader appends the final configuration.
+* A leader that is being removed leads until the final configuration commits, but does not count itself. It then
+  transfers leadership or steps down.
+
+membership_changes.py validates a change, and membership.py tracks which configuration is active.
 """
 
 from __future__ import annotations
@@ -30,13 +34,15 @@ from paramserver.consensus.core.replica.replication import Replication
 from paramserver.consensus.core.replica.state import ReplicaState
 
 TOLD_MAX = 1024
-"""Removed replicas of which it is remembered when they were last told."""
+"""The maximum number of removed replicas for which the time of the last notice is remembered."""
 
 
 def own_term_committed(*, commit_index: int, noop_index: int) -> bool:
-    """Only then does the leader know which configuration is committed. Before, one of an earlier leader may be
-    committed that this log lacks, and its quorums need not overlap with those of a new change (bug:
-    change_before_own_term)."""
+    """Return whether the leader has committed the no-op entry that began its term.
+
+    Until then, an earlier leader's configuration that is missing from this log could still commit. Its quorums might
+    not overlap with the quorums of a new change (bug: change_before_own_term).
+    """
     return commit_index >= noop_index
 
 
@@ -59,12 +65,12 @@ class Reconfiguration:
         self._on_retired = on_retired
         self._now_ms = 0
         self._told: dict[ReplicaId, int] = {}
-        """When each removed replica was last told that it was removed."""
+        """The time at which each removed replica was last sent a `Removed` notice."""
         self.role_changed()
 
     def role_changed(self) -> None:
         self._settled = -1
-        """Index of the last configuration whose change this leader completed; -1: none."""
+        """The index of the last configuration whose change this leader completed, or -1."""
 
     def tick(self, elapsed_ms: int) -> None:
         self._now_ms += elapsed_ms
@@ -72,7 +78,7 @@ class Reconfiguration:
     # --- a change is proposed ---------------------------------------------------------------------------------------
 
     def propose(self, change: MembershipChange) -> tuple[int, int]:
-        """Raises `NotLeader` or `MembershipRefused`."""
+        """Start the change and return its entry's (term, index). Raises `NotLeader` or `MembershipRefused`."""
         state, current = self._state, self._state.membership.configuration
         if state.role is not Role.LEADER:
             raise NotLeader(state.leader, state.term)
@@ -85,13 +91,13 @@ class Reconfiguration:
         return self._append(first_step(current, target))
 
     def _in_force(self) -> tuple[int, int]:
-        """(term, index) of the configuration in force, or of the snapshot that holds it."""
+        """Return the (term, index) of the active configuration, or of the snapshot that holds it."""
         log, index = self._state.log, self._state.membership.index
         term = log.term(index)
         return (term, index) if term is not None else (log.base_term, log.base_index)
 
     def _problem(self, current: Configuration, target: Configuration, change: MembershipChange) -> tuple[str, bool]:
-        """(why the change is refused, whether it may be possible later)."""
+        """Return the reason to reject the change (empty if there is none), and whether a retry may succeed."""
         busy = self._under_way(current)
         if busy:
             return busy, True
@@ -115,8 +121,10 @@ class Reconfiguration:
         )
 
     def _lacking(self, learner: ReplicaId) -> str:
-        """Why the learner can't become a voter yet. Until it caught up, commits could wait for it (dissertation section
-        4.2.1)."""
+        """Return the reason why the learner cannot be promoted yet, or an empty string.
+
+        A voter that has not caught up could delay commits (dissertation section 4.2.1).
+        """
         log, progress = self._state.log, self._replication.progress.get(learner)
         if progress is None or not progress.round or not self._replication.reachable(learner):
             return f"learner {learner} has not answered for an election timeout: it can't be promoted"
@@ -130,8 +138,11 @@ class Reconfiguration:
         return ""
 
     def _reachable(self) -> set[ReplicaId]:
-        """This leader, and the peers that answered it within an election timeout and are not forgetful. A new leader
-        has not heard from all of them yet."""
+        """Return this leader and the peers that responded within an election timeout.
+
+        Forgetful peers, which may have lost acknowledged entries, are excluded. A new leader may not have heard from
+        every live peer yet.
+        """
         replication = self._replication
         others = {
             peer
@@ -149,7 +160,7 @@ class Reconfiguration:
     # --- a change is committed --------------------------------------------------------------------------------------
 
     def committed(self) -> None:
-        """This leader's commit index rose."""
+        """Continue the current change after this leader's commit index increased."""
         membership, index = self._state.membership, self._commit.index
         if self._settled == membership.index or index < membership.index:
             return
@@ -162,27 +173,25 @@ class Reconfiguration:
         for replica in self._replication.drop_removed():
             self.tell(replica)
         if not membership.votes():
-            # The next leader should know that this is committed.
+            # Tell the next leader that this configuration is committed.
             self._replication.heartbeat()
             self._on_retired()
 
     def retired(self) -> bool:
-        """Whether the committed configuration does not contain this leader, so that it leads only until another
-        does."""
+        """Return whether a committed configuration has removed this leader, which is now waiting for a successor."""
         return self._settled == self._state.membership.index and not self._state.membership.votes()
 
     # --- removed replicas -------------------------------------------------------------------------------------------
 
     def tell(self, replica: ReplicaId, *, at_once: bool = False) -> None:
-        """Tell a replica that it is no member any more, so that it stops. At most once in an election timeout, however
-        often it sends something, unless `at_once`."""
+        """Tell a removed replica to stop. Unless `at_once` is set, send at most one notice per election timeout."""
         state = self._state
         told = self._told.get(replica)
         if told is not None and not at_once and self._now_ms - told < state.config.election_timeout_ms:
             return
         index = state.membership.committed(self._commit.index)[0]
         if not index or not state.term:
-            return  # This replica's log holds no committed configuration entry that could prove it.
+            return  # No committed configuration entry in this log proves the removal.
         if len(self._told) >= TOLD_MAX:
             self._told.clear()
         self._told[replica] = self._now_ms

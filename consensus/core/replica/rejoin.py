@@ -1,16 +1,19 @@
-"""How a forgetful replica, one that may have lost entries it acknowledged, counts again (W7 forgetful-replicas).
+"""Resynchronize a forgetful replica so that it counts towards quorums again (W7 forgetful-replicas).
 
-Owns: up to which index such a replica must hold the log, and when its forgetful mark ends. Invariants: a marked replica
-does not vote, campaign, confirm reads or count for commit, and says so in every answer. The mark ends only after the
-replica asked the current leader, in this incarnation and in the leader's term, for the leader's last index, and then
-holds the log up to that index durably and verified in the same term. That term is never below the replica's durable
-one. Must not know: where the mark is stored, which entries were lost.
+A replica is forgetful if it may have lost entries that it acknowledged. It does not vote, campaign, confirm reads or
+count towards commits, and it flags its append and heartbeat responses.
 
-Why that is enough: an entry that this replica acknowledged went to a leader whose term was at most the replica's
-durable term. If that leader still leads, the entry is at or below its last index. If another leads and the entry was
-committed, it is in that leader's log, also at or below its last index; if it was not committed, nobody relies on it.
-Term and vote were not lost, so no other promise can be broken. The replica need not know that these entries are
-committed: holding them restores what its acknowledgement promised.
+Example: A commits entry 7 of term 2 with B's acknowledgement, while C's log ends at 6. B then loses entry 7, and A
+crashes. If B voted, C could win term 3 and overwrite a committed entry. So B does not vote, and the group waits for A.
+
+To clear the flag, the replica asks the current leader for its last index. The response is valid only for the current
+term and the current incarnation (process run). The replica must then hold the log durably up to that index, and must
+have verified it against the leader's log in the same term.
+
+This is enough because the replica sent every acknowledgement to a leader whose term was at most the replica's durable
+term. If that leader still leads, the entry is at or below its last index. If another replica leads, its log contains
+the entry if the entry was committed, and nothing depends on the entry otherwise. The term and vote were not lost, so no
+other promise can be broken. The replica only has to hold the entries. It does not have to know that they are committed.
 """
 
 from __future__ import annotations
@@ -29,15 +32,15 @@ class Rejoin:
         self._durability = durability
         self._follower = following
         self._term = 0
-        """Term of the leader that named `_last_index`; 0: none has."""
+        """The term of the leader that reported `_last_index`, or 0 if no leader has responded."""
         self._last_index = 0
         self._clearing = 0
-        """Number of the batch that ends the mark; 0: not issued yet."""
+        """The number of the write batch that clears the forgetful flag, or 0 if that batch has not been issued."""
 
     # --- at the replica ---------------------------------------------------------------------------------------------
 
     def ask_leader(self) -> None:
-        """Ask the current leader for its last index, at each of its heartbeats until it answers."""
+        """Ask the leader for its last index. The core calls this on every heartbeat until the leader responds."""
         state = self._state
         if not state.forgetful or self._term == state.term:
             return
@@ -53,14 +56,14 @@ class Rejoin:
             self._term, self._last_index = state.term, answer.last_index
 
     def due(self) -> bool:
-        """Whether the mark can end with the next batch."""
+        """Return whether the next write batch can clear the forgetful flag."""
         state = self._state
         if not state.forgetful or self._clearing or not self._term or self._term != state.term:
             return False
         return self._durability.synced() and self._follower.durable_match() >= self._last_index
 
     def issued(self, number: int) -> None:
-        """The batch that ends the mark was handed to the host."""
+        """Record that the host received the batch that clears the forgetful flag."""
         self._clearing = number
 
     def persisted(self, number: int) -> None:

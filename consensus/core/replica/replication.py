@@ -1,12 +1,14 @@
-"""How a leader sends its log to its peers, and counts which entries they hold.
+"""Send the leader's log to its peers and track which entries they hold.
 
-Owns: progress of each peer, heartbeat rounds, the bound on uncommitted bytes, and the no-op of the term. Invariants:
-an answer counts only in the term it was given in (bug: late_acknowledgement); entries in flight are not sent again:
-when a peer is silent, an empty request after the last entry sent makes it say what it holds (bug: resend_in_flight);
-heartbeats carry no entries, and a peer goes without one only if it has heard this leader since the one before (C1
-timing). Must not know: how it was elected.
+Invariants:
 
-Requests are made when the host drains (`send_due`), so that proposals which come together travel together.
+* A response counts only in the term in which it was sent (bug: late_acknowledgement).
+* Entries in flight are not sent again. If a peer is silent, the leader sends an empty request after the last entry
+  sent, and the response shows what arrived (bug: resend_in_flight).
+* Heartbeats carry no entries. The leader skips a peer's heartbeat only if the peer has heard from it since the previous
+  heartbeat (C1 timing).
+
+Requests are built in `send_due`, when the host collects output, so proposals that arrive together are sent together.
 """
 
 from __future__ import annotations
@@ -35,9 +37,10 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 STREAK = 16
 STREAK_ANNOUNCE_MS = 25
-"""An announcement costs almost as much as a small entry. After STREAK of them, the leader waits this much longer for
-new entries to carry each commit, until it waits in vain. A client that reads from a follower before it sends the next
-entry therefore meets the longer wait only once per streak."""
+"""A commit announcement costs almost as much as a small entry. After `STREAK` announcements, the leader therefore waits
+this much longer for a new entry to carry each commit index. The first time that wait expires, the count restarts. A
+client that reads from a follower between writes thus sees the longer wait only once per streak.
+"""
 
 
 class Replication:
@@ -65,23 +68,21 @@ class Replication:
         on_round: Callable[[int], None],
         on_commit: Callable[[], None],
     ) -> None:
-        """`on_round` is called with the number of each heartbeat round before it leaves, `on_commit` whenever the
-        leader's commit index rose."""
+        """`on_round` is called before each heartbeat round is sent, and `on_commit` after each new commit."""
         self._state = state
         self._durability = durability
         self._commit = commit
         self._on_round = on_round
         self._on_commit = on_commit
         self.quiesce = False
-        """Heartbeats say that the group may sleep. Changed by quiescence.py only."""
+        """Whether heartbeats announce that the group may sleep. Only quiescence.py changes this."""
         self.progress: dict[ReplicaId, Progress] = {}
         self.stop()
 
     # --- beginning and end of leadership ----------------------------------------------------------------------------
 
     def start(self) -> None:
-        """This replica just won: append a no-op of the new term, and send heartbeats at once (Raft sections 5.2 and
-        8)."""
+        """Begin leading: append a no-op of the new term and send heartbeats (Raft sections 5.2 and 8)."""
         state = self._state
         after = state.log.last_index + 1
         self.progress = {peer: Progress(peer, next_index=after) for peer in state.membership.peers}
@@ -101,8 +102,10 @@ class Replication:
         self._due = False
 
     def lost_quorum(self, elapsed_ms: int) -> bool:
-        """Check-quorum (dissertation section 6.2): a leader must hear from a majority in each election timeout.
-        Otherwise it may have been replaced already, and steps down."""
+        """Return whether a majority failed to respond within an election timeout (dissertation section 6.2).
+
+        This is check-quorum. Such a leader may have been replaced already, and must step down.
+        """
         self._quorum_elapsed_ms += elapsed_ms
         if self._quorum_elapsed_ms < self._state.config.election_timeout_ms:
             return False
@@ -113,25 +116,28 @@ class Replication:
         return not has_quorum(self._state.membership.configuration, alive | {self._state.me})
 
     def forget_contact(self) -> None:
-        """This leader slept, and got no ticks: check-quorum starts from zero."""
+        """Restart check-quorum after the leader has slept and received no ticks."""
         self._quorum_elapsed_ms = 0
         for progress in self.progress.values():
             progress.contact = False
 
     def confirmed_round(self) -> int:
-        """The latest heartbeat round that a quorum answered. When it was sent, this replica was the leader, because no
-        other could have been elected without one of those that answered. Forgetful replicas don't count."""
+        """Return the latest heartbeat round to which a quorum responded.
+
+        This replica still led when it sent that round, because any newer leader would have needed a vote from that
+        quorum. Forgetful replicas, which may have lost acknowledged entries, do not count.
+        """
         rounds = {peer: progress.round for peer, progress in self.progress.items() if not progress.forgetful}
         rounds[self._state.me] = self.round
         return committed_index(self._state.membership.configuration, rounds)
 
     def reachable(self, replica: ReplicaId) -> bool:
-        """Whether that peer answered within the last election timeout."""
+        """Return whether the peer responded within the last election timeout."""
         progress = self.progress.get(replica)
         return progress is not None and progress.silence_ms < self._state.config.election_timeout_ms
 
     def held_by_all(self) -> int:
-        """The index up to which every peer that answered within the last election timeout holds the log durably."""
+        """Return the index up to which every reachable peer durably holds the log."""
         timeout_ms = self._state.config.election_timeout_ms
         matches = [progress.match_index for progress in self.progress.values() if progress.silence_ms < timeout_ms]
         return min(matches, default=self._state.log.last_index)
@@ -140,7 +146,7 @@ class Replication:
 
     @property
     def uncommitted_bytes(self) -> int:
-        """Payload above the commit index, earlier terms' included."""
+        """The payload size of the entries above the commit index, including entries of earlier terms."""
         return self._state.log.bytes_above(self._commit.index)
 
     def propose(self, payload: Payload, crc: int) -> tuple[int, int]:
@@ -150,18 +156,20 @@ class Replication:
         return self.append(payload, crc, EntryKind.NORMAL)
 
     def append(self, payload: Payload, crc: int, kind: EntryKind) -> tuple[int, int]:
-        """Add an entry of this term, whatever is uncommitted; returns its (term, index)."""
+        """Append an entry without checking the limit on uncommitted bytes, and return its (term, index)."""
         state = self._state
         entry = Entry(state.term, state.log.last_index + 1, kind, payload, crc)
         state.log.append(entry)
         self._due = True
         return entry.term, entry.index
 
-    # --- members that come and go -----------------------------------------------------------------------------------
+    # --- membership changes -----------------------------------------------------------------------------------------
 
     def reconfigured(self) -> None:
-        """A configuration was appended: send entries to its new members from now on. Members that it removes still get
-        entries until it is committed, so that they learn of it."""
+        """Start replicating to the new members of a configuration that was just appended.
+
+        Removed members keep receiving entries until the configuration commits, so that they learn of their removal.
+        """
         after = self._state.log.last_index + 1
         for peer in self._state.membership.peers:
             if peer not in self.progress:
@@ -169,7 +177,7 @@ class Replication:
         self._due = True
 
     def drop_removed(self) -> list[ReplicaId]:
-        """Stop sending to replicas that are no members any more, and return them."""
+        """Stop replicating to replicas that are no longer members, and return them."""
         removed = [peer for peer in self.progress if peer not in self._state.membership.members]
         for peer in removed:
             del self.progress[peer]
@@ -179,8 +187,10 @@ class Replication:
     # --- time -------------------------------------------------------------------------------------------------------
 
     def tick(self, elapsed_ms: int, *, beat: bool | None = None, awaited: bool = True) -> None:
-        """`beat`: whether a heartbeat is due, for a host that sends those of all groups together; None: decide by the
-        time passed. `awaited`: something here waits for the answers to heartbeats, so every peer gets its own."""
+        """Advance the timers, and send heartbeats if they are due.
+
+        See `Core.tick` for `beat`. `awaited` means that something waits for heartbeat responses, so no peer is skipped.
+        """
         config = self._state.config
         for progress in self.progress.values():
             progress.silence_ms += elapsed_ms
@@ -194,7 +204,7 @@ class Replication:
         if due:
             self._heartbeat_elapsed_ms %= config.heartbeat_ms
         if due if beat is None else beat:
-            # Where one is left out, a peer may hear nothing for two intervals.
+            # Skipping a heartbeat can leave a peer without messages for two intervals, so skip only if they are short.
             rare = 4 * config.heartbeat_ms > config.election_timeout_ms
             self.heartbeat(to_all=awaited or self.quiesce or rare)
 
@@ -210,12 +220,11 @@ class Replication:
             self._request(progress, progress.next_index - 1, ())
 
     def _untold(self, progress: Progress) -> bool:
-        """Whether the peer was not sent the latest commit index, and no request is in flight whose answer would make
-        this leader send it."""
+        """Return whether the peer lacks the latest commit index and no pending response will trigger sending it."""
         return not progress.window and progress.commit_sent < self._commit.index
 
     def heartbeat(self, *, to_all: bool = True) -> None:
-        """Send a new round of heartbeats, with `to_all` also to peers that just exchanged entries with this leader."""
+        """Send a new round of heartbeats. Without `to_all`, skip peers that recently acknowledged entries."""
         state = self._state
         self.round += 1
         self._on_round(self.round)
@@ -235,8 +244,7 @@ class Replication:
             )
 
     def _nudge(self, progress: Progress) -> None:
-        """No answer for a while: send an empty request that follows everything in flight. If entries were lost, the
-        answer says where."""
+        """Send a silent peer an empty request that follows all entries in flight. The response reveals any loss."""
         progress.quiet_ms = 0
         if self._state.log.term(progress.next_index - 1) is None:
             # The entry that the request would follow was compacted away.
@@ -245,10 +253,14 @@ class Replication:
             return
         self._request(progress, progress.next_index - 1, ())
 
-    # --- answers ----------------------------------------------------------------------------------------------------
+    # --- responses --------------------------------------------------------------------------------------------------
 
     def counts(self, message: Message) -> bool:
-        """Whether an answer was given in this term: others say nothing about it (bug: late_acknowledgement)."""
+        """Return whether a response belongs to the current term (bug: late_acknowledgement).
+
+        Example: B acknowledged entry 9 when A led term 2. A now leads term 4, and its entry 9 has been replaced.
+        Counting the delayed response would commit an entry that B does not have.
+        """
         return message.term == self._state.term
 
     def handle_append_response(self, answer: AppendResponse) -> None:
@@ -267,7 +279,7 @@ class Replication:
         progress.round = max(progress.round, min(answer.round, self.round))
         progress.unapplied = answer.unapplied
         if progress.state is ProgressState.PROBE and progress.probing:
-            # The probe, or its answer, may be lost.
+            # The probe or its response may have been lost.
             progress.probing = False
             self._due = True
         self._matched(progress, answer.match_index, probed=False)
@@ -281,7 +293,7 @@ class Replication:
             return None
         progress = self.progress.get(answer.sender)
         if progress is None:
-            # It is leaving the group, and an earlier leader stopped sending to it.
+            # The sender is leaving the group, and an earlier leader stopped replicating to it.
             self._state.drop("not_served")
             return None
         if progress.record_answer(forgetful=answer.forgetful):
@@ -291,9 +303,14 @@ class Replication:
         return progress
 
     def _retry_index(self, progress: Progress, answer: AppendResponse) -> int:
-        """The next index at which the two logs may agree (Raft section 5.3: one round trip for each term, not for each
-        entry). The peer's entries from `conflict_index` up to the one that disagreed have terms of at most
-        `conflict_term`, so entries of higher terms in this log can't match them."""
+        """Return the index to send next after a rejection, skipping a term per round trip (Raft section 5.3).
+
+        The peer's entries from `conflict_index` up to the mismatch have terms of at most `conflict_term`, so this log's
+        entries of higher terms cannot match them.
+
+        Example: this log has terms [1, 1, 2, 3, 3], and the peer has [1, 1, 2, 2, 2]. The peer reports conflict index 3
+        and conflict term 2. This log's term 2 ends at entry 3, so the leader retries from entry 4.
+        """
         log = self._state.log
         if answer.conflict_term == 0:
             return answer.conflict_index
@@ -312,7 +329,7 @@ class Replication:
         self.count()
 
     def count(self) -> None:
-        """Entries became durable here or at a peer: commit what a majority holds."""
+        """Commit the entries that a majority holds. Call this when entries become durable here or at a peer."""
         state, commit = self._state, self._commit
         matches = {peer: progress.match_index for peer, progress in self.progress.items() if not progress.forgetful}
         matches[state.me] = state.log.flushed
@@ -322,21 +339,20 @@ class Replication:
         self._on_commit()
 
     def restarted(self, replica: ReplicaId) -> None:
-        """The peer restarted: entries in flight, and entries that were not durable there, may be lost (C4
-        incarnations)."""
+        """Reset a restarted peer, which may have lost entries that were in flight or not durable (C4 incarnations)."""
         progress = self.progress.get(replica)
         if progress is not None:
             progress.forget(self._state.log.last_index + 1)
             self._due = True
 
     def doubted(self, replica: ReplicaId) -> None:
-        """The peer may take this leader for lost, until it gets a heartbeat (C2 closed-connection)."""
+        """Record that the peer may suspect this leader has failed until it gets a heartbeat (C2 closed-connection)."""
         progress = self.progress.get(replica)
         if progress is not None:
             progress.doubted_round = self.round
 
     def connected(self, replica: ReplicaId) -> None:
-        """The connection to the peer is open again: what was in flight is probably lost."""
+        """Check on a peer whose connection reopened, because the requests in flight were probably lost."""
         progress = self.progress.get(replica)
         if progress is None:
             return
@@ -347,12 +363,12 @@ class Replication:
             self._nudge(progress)
 
     def snapshot_sent(self, replica: ReplicaId, index: int, *, ok: bool) -> None:
-        """The host's transfer ended. Only the peer's own answer says that it holds the snapshot durably."""
+        """Resume probing after a snapshot transfer. Only the peer's response proves that the snapshot is durable."""
         progress = self.progress.get(replica)
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
         progress.probe(index + 1 if ok else progress.match_index + 1)
-        # After a failure the next try waits until the peer answers a heartbeat.
+        # After a failure, retry only when the peer responds to a heartbeat.
         progress.probing = not ok
         self._due = True
 

@@ -1,8 +1,6 @@
-"""Messages that are out of date: of an earlier incarnation of their sender, or of an earlier term.
+"""Handle outdated messages, which come from an earlier term or an earlier incarnation (process run) of the sender.
 
-Owns the latest incarnation of each peer that sent something (C4 incarnations), and the answer to a message of an
-earlier term. Invariant: a member's incarnation is never forgotten, however many strangers send messages. Must not know:
-how current messages are handled.
+A member's latest incarnation is never forgotten, however many non-members send messages (C4 incarnations).
 """
 
 from __future__ import annotations
@@ -27,11 +25,11 @@ from paramserver.consensus.core.interface import (
 from paramserver.consensus.core.replica.state import ReplicaState
 
 INCARNATIONS_MAX = 2 * MEMBERS_MAX
-"""Replicas whose latest incarnation is remembered."""
+"""The maximum number of replicas whose latest incarnation is remembered."""
 
 
 class PeerIncarnations:
-    """The latest incarnation of each peer, as its messages say."""
+    """The latest incarnation seen in each peer's messages."""
 
     __slots__ = ("_latest",)
 
@@ -42,20 +40,22 @@ class PeerIncarnations:
         return len(self._latest)
 
     def latest(self, replica: ReplicaId) -> int:
-        """0: it never sent anything."""
+        """Return the replica's latest incarnation, or 0 if it has sent nothing."""
         return self._latest.get(replica, 0)
 
     def remember(self, replica: ReplicaId, incarnation: int, *, members: Set[ReplicaId]) -> None:
-        """When `INCARNATIONS_MAX` is reached, replicas that are not in `members` are forgotten."""
+        """Record an incarnation. At `INCARNATIONS_MAX`, first forget the replicas that are not in `members`."""
         if len(self._latest) >= INCARNATIONS_MAX and replica not in self._latest:
             self._latest = {peer: latest for peer, latest in self._latest.items() if peer in members}
         self._latest[replica] = incarnation
 
 
 def answer_to_earlier_term(state: ReplicaState, message: AnyMessage) -> AnyMessage | None:
-    """An answer that carries this replica's term; None for messages that need no answer. Without it a leader that was
-    replaced would go on for ever, and a replica with a higher term than its leader could never rejoin (dissertation
-    section 9.6)."""
+    """Return a response that carries this replica's term, or None if the message needs no response.
+
+    Without this response, a replaced leader would never step down, and a replica with a higher term than its leader
+    could never rejoin (dissertation section 9.6).
+    """
     me, to, term, incarnation = state.me, message.sender, state.term, state.incarnation
     match message:
         case VoteRequest():

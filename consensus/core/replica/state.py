@@ -1,6 +1,6 @@
-"""The state that all parts of one replica share: its identity, term and vote, role and log.
+"""The state that all parts of one replica share: its identity, term, vote, role and log.
 
-Owns: the few mutable fields that every other file reads; each says which file may change it. Must not know: messages.
+The comments on the mutable fields name the module that may change them.
 """
 
 from __future__ import annotations
@@ -51,22 +51,24 @@ class ReplicaState:
         self.membership = membership
         self.log = log
         self.term = term
-        """Never falls. Changed by the election only, as are vote, role and leader."""
+        """The current term, which never decreases. Only the election changes the term, vote, role and leader."""
         self.vote = vote
-        """The replica that got this one's vote in `term`; 0: none yet. Set at most once in a term."""
+        """The replica that this replica voted for in `term`, or 0. It is set at most once per term."""
         self.role = Role.FOLLOWER
         self.leader: ReplicaId = 0
         """The leader of `term`; 0 when this replica has not heard from one."""
         self.forgetful = forgetful
-        """It may have lost entries it acknowledged, and counts for nothing. Ended by rejoin.py only."""
+        """The replica may have lost acknowledged entries and does not count towards quorums. Only rejoin.py clears
+        this.
+        """
         self.removed = False
-        """It is not a member any more, and does nothing. Changed by core.py only."""
+        """The replica is no longer a member and has stopped. Only core.py changes this."""
         self.disk_stalled = False
         """The host reported that its disk makes no progress (bug: stalled_leader_stays). Changed by core.py only."""
         self.distrusted = False
         """The host reported that the state machine's state is wrong. Changed by core.py only."""
         self.storage_stalled = False
-        """One of the two holds, so this replica should not lead."""
+        """True if `disk_stalled` or `distrusted` is set, so this replica should not lead."""
         self.dropped: dict[str, int] = {}
         """Messages dropped, by reason."""
 

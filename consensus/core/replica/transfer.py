@@ -1,13 +1,15 @@
-"""Transfer of leadership: because the host asks for it, or because this leader's disk has stalled.
+"""Transfer leadership on request, or when the leader's disk stalls (dissertation section 3.10).
 
-Owns: the transferee of a leader, how long it has had, and what a stalled disk does to a leader (bug:
-stalled_leader_stays). Invariants: the transferee is told to campaign only when it holds the whole log durably, and
-campaigns only if it knows that itself and is a voter (bug: transferee_obeys_at_once); during a transfer the leader
-takes no proposals and confirms no reads (bug: read_before_own_commit); after one election timeout it gives up and leads
-as before. Source: dissertation section 3.10. Must not know: how votes are counted.
+The target of a transfer is called the transferee. Invariants:
 
-A transfer endangers nothing, because the transferee must win an ordinary election. `CampaignNow` may arrive late,
-twice, or after the transfer was given up: that costs one election.
+* The leader sends `CampaignNow` only when the transferee durably holds the entire log. The transferee checks this
+  again, and also checks that it is a voter (bug: transferee_obeys_at_once).
+* During a transfer, the leader accepts no proposals and confirms no reads (bug: read_before_own_commit).
+* After one election timeout, the leader abandons the transfer and continues to lead.
+* A leader with a stalled disk gives up leadership unless the group needs it (bug: stalled_leader_stays).
+
+A transfer is always safe, because the transferee must win an ordinary election. A late or duplicate `CampaignNow` costs
+at most one election.
 """
 
 from __future__ import annotations
@@ -25,13 +27,15 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 
 def may_take_over(state: ReplicaState, order: CampaignNow, *, durable_match: int) -> bool:
-    """Whether this transferee is a voter, its disk works, and it has flushed the leader's last entry. An entry that it
-    holds in memory only could still be lost, although others would vote for it because of that entry."""
+    """Return whether this replica is a voter with a working disk that has flushed the leader's last entry.
+
+    An entry that is only in memory could win votes for this replica and then be lost.
+    """
     return state.membership.votes() and not state.storage_stalled and durable_match >= order.last_index
 
 
 class Transfer:
-    """Of one replica; it matters while that leads."""
+    """The state of a leadership transfer. It is used only while the replica leads."""
 
     __slots__ = (
         "_attempts",
@@ -54,34 +58,34 @@ class Transfer:
         replication: Replication,
         disconnected: Callable[[ReplicaId], bool],
     ) -> None:
-        """`disconnected`: the control connection to that replica is closed, as far as the host knows."""
+        """`disconnected` returns whether the host reported the control connection to a replica as closed."""
         self._state = state
         self._durability = durability
         self._commit = commit
         self._replication = replication
         self._disconnected = disconnected
         self.transferee: ReplicaId = 0
-        """The replica that leadership is being handed to; 0: none."""
+        """The replica to which leadership is being transferred, or 0."""
         self.stop()
 
     def stop(self) -> None:
-        """Leadership begins or ends."""
+        """Reset the state when leadership begins or ends."""
         self._tried = False
         """A transfer was tried because the disk stalled."""
         self._attempts: Counter[ReplicaId] = Counter()
-        """How often `to_best` chose each voter. A voter that is unfit to lead ignores the order without saying so."""
+        """How often `to_best` chose each voter. A voter that cannot lead silently ignores `CampaignNow`."""
         self._end()
 
     def _end(self) -> None:
         self.transferee = 0
         self._elapsed_ms = 0
         self._repeat_ms = 0
-        """Time until `CampaignNow` is sent, or sent again, because it may have been lost."""
+        """The time until `CampaignNow` is next sent. It is repeated because it may be lost."""
 
     # --- beginning --------------------------------------------------------------------------------------------------
 
     def begin(self, to: ReplicaId) -> None:
-        """Raises `NotLeader` or `TransferRefused`. Asking again for the transfer that is under way changes nothing."""
+        """Start a transfer, unless the same one is in progress. Raises `NotLeader` or `TransferRefused`."""
         state = self._state
         if state.role is not Role.LEADER:
             raise NotLeader(state.leader, state.term)
@@ -98,7 +102,7 @@ class Transfer:
         self._repeat_ms = 0
 
     def problem_of(self, to: ReplicaId) -> str:
-        """Why leadership can't go there; empty when it can."""
+        """Return the reason why leadership cannot be transferred to that replica, or an empty string."""
         state, configuration = self._state, self._state.membership.configuration
         if state.role is not Role.LEADER:
             return f"replica {state.me} does not lead"
@@ -123,8 +127,10 @@ class Transfer:
     # --- under way --------------------------------------------------------------------------------------------------
 
     def refuse_proposals(self) -> None:
-        """Raises `Busy` while leadership is being handed over: the transferee would never catch up, and what is
-        appended after its election is lost."""
+        """Raise `Busy` during a transfer.
+
+        New entries would keep the transferee from catching up, and entries appended after its election would be lost.
+        """
         if self.transferee:
             raise Busy(
                 self._replication.uncommitted_bytes,
@@ -133,7 +139,7 @@ class Transfer:
             )
 
     def blocks_reads(self) -> bool:
-        """Whether reads can't be confirmed here now, because the transferee may lead already (bug:
+        """Return whether reads must be rejected because the transferee may already lead (bug:
         read_before_own_commit)."""
         return self.transferee != 0
 
@@ -146,7 +152,7 @@ class Transfer:
             self._end()
 
     def _hopeless(self) -> bool:
-        """The transferee died, or is no voter any more."""
+        """Return whether the transferee has disconnected or is no longer a voter."""
         to = self.transferee
         return to not in self._state.membership.configuration.voters or self._disconnected(to)
 
@@ -167,9 +173,11 @@ class Transfer:
         )
 
     def _caught_up(self) -> bool:
-        """Whether the transferee has flushed the last entry. For half an election timeout the leader also waits until
-        it has applied that entry itself, so that clients get their results from it. It skips this when its disk has
-        stalled."""
+        """Return whether the transferee has flushed the last entry.
+
+        For up to half an election timeout, the leader also waits until it has applied that entry itself, so that it can
+        return results to its clients. A leader with a stalled disk skips this wait.
+        """
         last = self._state.log.last_index
         progress = self._replication.progress.get(self.transferee)
         if progress is None or progress.match_index < last:
@@ -180,13 +188,15 @@ class Transfer:
     # --- the disk ---------------------------------------------------------------------------------------------------
 
     def leave(self) -> bool:
-        """This leader's disk has stalled: hand over to the voter that holds most of the log. False when the leader
-        should step down instead, because no voter can take over or the transfer was tried before.
+        """Try to transfer leadership because the disk stalled. Return False if the leader should step down instead.
 
-        A leader goes on leading if the group has no quorum without it, because a successor would need the same disk. If
-        that is only so because other voters are down, it tries a transfer again and again. It must not step down then:
-        with a stalled disk it does not campaign, and if its log is longer than those of the voters that are left, none
-        of them could win."""
+        The leader steps down if no voter can take over or a transfer has already been tried. However, it keeps leading
+        if the group has no quorum without it, because a successor would depend on the same disk.
+
+        If the leader is needed only because other voters are down, it keeps retrying the transfer. Stepping down could
+        leave the group without a leader. This replica cannot campaign with a stalled disk, and the remaining voters
+        cannot win if its log is longer than theirs.
+        """
         state = self._state
         others = [voter for voter in state.membership.voters if voter != state.me]
         if not has_quorum(state.membership.configuration, others):
@@ -197,7 +207,7 @@ class Transfer:
         return self.to_best() or self._needed()
 
     def _needed(self) -> bool:
-        """Whether the voters that can be reached have a quorum only together with this leader."""
+        """Return whether the reachable voters form a quorum only together with this leader."""
         state, progress = self._state, self._replication.progress
         there = {
             voter
@@ -208,13 +218,15 @@ class Transfer:
         return not has_quorum(configuration, there) and has_quorum(configuration, there | {state.me})
 
     def disk_recovered(self) -> None:
-        """The next stall may begin a new transfer."""
+        """Allow a new transfer at the next disk stall."""
         self._tried = False
         self._attempts.clear()
 
     def to_best(self) -> bool:
-        """Hand over to the voter that holds most of the log, to the preferred one of equals. Repeated calls try the
-        voters in turn. False when none can take over."""
+        """Start a transfer to the voter with the longest matching log. Return False if no voter can take over.
+
+        The preferred voter wins a tie, and repeated calls try the voters in turn.
+        """
         if self.transferee:
             return True
         state, progress = self._state, self._replication.progress
