@@ -1,9 +1,8 @@
-"""A reserve of file descriptors for what a server cannot do without: its log, its snapshots, its peers.
+"""Reserve file descriptors for a server's log, snapshots and peer connections.
 
-Connections of clients can use up the files and sockets that a process, or its machine, may have open. Therefore some
-descriptors are kept open on nothing, and one of them is closed when the server itself would get none. Invariant:
-without `keep` none are held, and nothing changes. Must not know: who needs them. Each process has one reserve, because
-it has one limit.
+Client connections can exhaust the descriptors of the process or the machine. The reserve holds some descriptors open on
+/dev/null, and closes one when the server cannot open something that it needs. The reserve is empty until `keep` is
+called. Each process has a single reserve, because it has a single limit.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE)
-"""The process, or the machine, has no descriptor left. The call has done nothing, and some will be free again."""
+"""The error codes for running out of descriptors. The failed call had no effect and can be retried later."""
 
 
 def is_shortage(error: BaseException | None) -> bool:
@@ -27,7 +26,7 @@ def is_shortage(error: BaseException | None) -> bool:
 
 
 class Reserve:
-    """May be used from any thread."""
+    """A thread-safe reserve of file descriptors."""
 
     def __init__(self) -> None:
         self._held: list[int] = []
@@ -35,7 +34,7 @@ class Reserve:
         self._lock = threading.Lock()
 
     def keep(self, count: int) -> None:
-        """Keep `count` descriptors from now on, or as many as there are."""
+        """Hold `count` descriptors from now on, or as many as are available."""
         with self._lock:
             self._wanted = count
             while len(self._held) > count:
@@ -43,8 +42,11 @@ class Reserve:
         self.refill()
 
     def open(self, call: Callable[[], T]) -> T:
-        """Run `call`, which opens something. If it gets no descriptor, one of the reserve is freed and the call is
-        tried again, until the reserve is empty. Raises the `OSError` of the call."""
+        """Run `call`, which opens a descriptor, and return its result.
+
+        If no descriptor is available, release one from the reserve and retry. Raises the call's `OSError` if the
+        reserve is empty.
+        """
         while True:
             try:
                 return call()
@@ -53,15 +55,17 @@ class Reserve:
                     raise
 
     def briefly(self, call: Callable[[], T]) -> T:
-        """The same for a call that closes again what it opens."""
+        """Do the same as `open` for a call that closes its descriptor again, and then refill the reserve."""
         try:
             return self.open(call)
         finally:
             self.refill()
 
     def refill(self) -> bool:
-        """Fill the reserve again, as far as there are descriptors. Called whenever one was closed, so that no client
-        takes it. Returns whether the reserve is full."""
+        """Refill the reserve as far as possible, and return whether it is full.
+
+        Call this after closing a descriptor, so that a client does not take it.
+        """
         if len(self._held) >= self._wanted:
             return True
         with self._lock, contextlib.suppress(OSError):
@@ -70,7 +74,7 @@ class Reserve:
         return len(self._held) >= self._wanted
 
     def used_up(self) -> bool:
-        """Whether there are no descriptors left but those of the reserve."""
+        """Return whether the only remaining descriptors are those in the reserve."""
         if not self.refill():
             return True
         try:
@@ -91,7 +95,7 @@ RESERVE = Reserve()
 
 
 def raise_limit() -> int:
-    """Raise the limit of open files to the highest that this process may set, and return it."""
+    """Raise the soft limit on open files to the hard limit if possible, and return the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         with contextlib.suppress(OSError, ValueError):
@@ -101,5 +105,5 @@ def raise_limit() -> int:
 
 
 def limit() -> int:
-    """How many files this process may have open now."""
+    """Return the current limit on open files."""
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]

@@ -1,7 +1,7 @@
-"""Splits host:port for sockets, and finds the addresses of a name at which this machine can listen.
+"""Parse host:port addresses, and find the local addresses on which a server can listen.
 
-A name may have addresses that the machine does not have: `localhost` is often also ::1 where there is no IPv6. Such
-addresses are left out if there is another one. Must not know: what listens.
+A name can resolve to addresses that the machine does not have. For example, `localhost` often includes ::1 on a machine
+without IPv6. Such addresses are skipped if another address works.
 """
 
 from __future__ import annotations
@@ -15,20 +15,18 @@ NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 def split(address: str) -> tuple[str, int]:
-    """Host and port. Brackets are removed from the host, and so is a dot at its end, because names in /etc/hosts have
-    none."""
+    """Return the host and port. Strip brackets from the host, and a trailing dot, which names in /etc/hosts lack."""
     host, _, port = address.rpartition(":")
     return host.strip("[]").removesuffix("."), int(port)
 
 
 def places(address: str) -> list[Place]:
-    """The addresses at which a server of that name listens. Raises `OSError` when one of them is in use, or there is
-    none."""
+    """Return the local addresses for host:port. Raises `OSError` if any is in use or none is usable."""
     host, port = split(address)
     problem = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     usable: list[Place] = []
     found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    for family, kind, protocol, _, where in dict.fromkeys(found):  # /etc/hosts may have a line twice
+    for family, kind, protocol, _, where in dict.fromkeys(found):  # /etc/hosts may contain duplicates.
         try:
             with socket.socket(family, kind, protocol) as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -47,7 +45,7 @@ def places(address: str) -> list[Place]:
 
 
 def listening(place: Place, backlog: int) -> socket.socket:
-    """A socket that listens there, and does not block. At `[::]` it takes IPv4, too. Raises `OSError`."""
+    """Return a non-blocking listening socket. On `[::]` it also accepts IPv4. Raises `OSError`."""
     family, where = place
     both = family == socket.AF_INET6 and where[0] == "::" and socket.has_dualstack_ipv6()
     made = socket.create_server(where, family=family, backlog=backlog, dualstack_ipv6=both)
@@ -56,6 +54,6 @@ def listening(place: Place, backlog: int) -> socket.socket:
 
 
 def written(place: Place) -> str:
-    """host:port with a numeric host."""
+    """Format an address as host:port with a numeric host."""
     family, where = place
     return f"[{where[0]}]:{where[1]}" if family == socket.AF_INET6 else f"{where[0]}:{where[1]}"

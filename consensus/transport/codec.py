@@ -1,8 +1,7 @@
-"""Encodes envelopes into the header and the payloads of a frame, and decodes them.
+"""Encode envelopes as the header and payloads of a frame, and decode them.
 
-Owns the bounds of what is accepted. Invariants: protobuf objects are used only here and in messages.py; everything that
-is received is checked for length and range before it becomes a message; payloads are views into the received bytes.
-Must not know: connections, who may send what.
+An envelope is a message together with its group. The decoder checks lengths and ranges before it builds a message, and
+returns payloads as views into the received bytes. Protobuf objects never leave the encoding modules.
 """
 
 from __future__ import annotations
@@ -26,19 +25,19 @@ from paramserver.consensus.transport.messages import Cursor, decode_envelope, en
 from paramserver.consensus.v1 import consensus_pb2 as pb
 
 ENVELOPES_MAX = 4096
-"""Messages in a frame; a frame with more is refused."""
+"""The maximum number of messages in a received frame."""
 ENTRIES_MAX = 65536
-"""Entries in a frame; a frame with more is refused."""
+"""The maximum number of log entries in a received frame."""
 ENTRY_HEADER_BYTES = 32
-"""Bytes that an entry takes in a frame's header, roughly."""
+"""The approximate size of one entry in a frame's header."""
 ROW_BYTES = 40
-"""Bytes that a row of a heartbeat between nodes takes, roughly."""
+"""The approximate size of one group's row in a `NodeHeartbeat`."""
 CHECK_BYTES = 4 << 20
-"""Received bytes that are checked at a time. That takes less than a millisecond, and most frames are shorter."""
+"""The number of bytes that `verified` checks in one step. A step takes under a millisecond, and covers most frames."""
 
 
 def carried_bytes(message: TransportMessage) -> int:
-    """Bytes of the payload of a message, and of its description."""
+    """Return the approximate size of a message's payloads, entry headers and rows."""
     if isinstance(message, AppendRequest):
         return sum(ENTRY_HEADER_BYTES + size_of(entry.payload) for entry in message.entries)
     if isinstance(message, NodeHeartbeat):
@@ -52,7 +51,7 @@ def carried_bytes(message: TransportMessage) -> int:
 
 
 def encode(envelopes: Sequence[Envelope]) -> tuple[bytes, list[Payload]]:
-    """Header and payloads of a frame. Raises `InvariantViolated` for a note longer than `NOTE_BYTES_MAX`."""
+    """Return the header and payloads of a frame. Raises `InvariantViolated` if a note exceeds `NOTE_BYTES_MAX`."""
     header = pb.Header()
     payloads: list[Payload] = []
     for envelope in envelopes:
@@ -64,8 +63,10 @@ def encode(envelopes: Sequence[Envelope]) -> tuple[bytes, list[Payload]]:
 
 
 def decode(header: bytes, payload: memoryview, incarnation: int) -> tuple[Envelope, ...]:
-    """The envelopes of a frame. `incarnation`: that of the sender. The CRCs of payloads are checked later, by
-    `verified`. Raises `BadFrame`, which names the field and what was expected."""
+    """Return the envelopes of a frame. `incarnation` is the sender's start count.
+
+    Payload CRCs are checked later by `verified`. Raises `BadFrame`, which names the field and the expected value.
+    """
     try:
         parsed = pb.Header.FromString(header)
     except (DecodeError, ValueError) as error:
@@ -85,8 +86,10 @@ def decode(header: bytes, payload: memoryview, incarnation: int) -> tuple[Envelo
 
 
 def verified(envelopes: Sequence[Envelope], dropped: Counter[str]) -> Iterator[list[Envelope] | None]:
-    """Check the CRCs of all payloads. Yields None after each `CHECK_BYTES`, so that an event loop can do other work,
-    and at the end the envelopes with intact payloads. The others are counted in `dropped`."""
+    """Check the CRCs of all payloads, and finally yield the list of intact envelopes.
+
+    Yield None after every `CHECK_BYTES`, so that an event loop can do other work. Count corrupt envelopes in `dropped`.
+    """
     good: list[Envelope] = []
     budget = CHECK_BYTES
     for envelope in envelopes:

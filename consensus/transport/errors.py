@@ -1,31 +1,29 @@
-"""Errors of the transport.
-
-TransportError
-├── BadFrame             received bytes that are not a valid frame, or exceed a bound
-└── IntroductionRefused  another member refuses this node (another cluster, folder or arithmetic): people must act
-    ├── FolderReplaced   because it knows this node's number with another folder
-    └── FolderOutdated   because it has met a later state of this folder
-"""
+"""Errors raised by the transport between nodes."""
 
 from __future__ import annotations
 
 
 class TransportError(Exception):
-    """Root of the tree."""
+    """The base class of all errors in this module."""
 
 
 class BadFrame(TransportError):
-    """A received frame can't be read; says which field, and what was expected."""
+    """A received frame is invalid or too large. The message names the field and the expected value."""
 
 
 class IntroductionRefused(TransportError):
-    """A member refuses this node; the text is one line of cause and repair. Trying again does not help."""
+    """Another member rejects this node, for example because its cluster, data directory or arithmetic differs.
+
+    Retrying does not help. The message tells the operator the cause and the fix.
+    """
 
 
 class FolderReplaced(IntroductionRefused):
-    """This folder is new, and the members know this node's number with another one: it was wiped or replaced."""
+    """The other members know this node ID with a different data directory. The directory was wiped or replaced."""
 
 
 class FolderOutdated(IntroductionRefused):
-    """A member has met this folder in a later state: the folder was replaced by an older copy, or the newest part of
-    its log is lost. Entries that this node acknowledged since then are missing."""
+    """A member has seen a later state of this data directory, so acknowledged entries are missing.
+
+    The directory was replaced by an older copy, or the newest part of its log was lost.
+    """

@@ -1,7 +1,7 @@
-"""The interface of a transport between nodes.
+"""Define the interface of a transport between nodes, and the messages that only hosts exchange.
 
-Owns the envelope, which says to which group a message belongs. Invariants: `send` never blocks, and does not raise when
-the peer is away; on each channel to a peer, envelopes arrive in order or not at all. Must not know: what messages mean.
+Messages are sent in envelopes, which name the consensus group. `send` never blocks, and does not raise if the peer is
+unreachable. On each channel to a peer, envelopes arrive in order or are lost.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import AnyMessage, GroupId, Message, NodeId, Payload, ReplicaId, SnapshotMeta
 
 Post: TypeAlias = Callable[[Callable[[], None]], object]
-"""`loop.call_soon_threadsafe`: have something run on the host's thread, soon, in order."""
+"""Schedules a function to run soon and in order on the host's thread, like `loop.call_soon_threadsafe`."""
 
 NOTE_BYTES_MAX = 4096
-"""Maximum length of an envelope's note, and of a report. The sender refuses longer ones."""
+"""The maximum length of an envelope's note or of a `Report`. The sender rejects longer ones."""
 ROWS_MAX = 4096
-"""Maximum number of rows of each kind in a heartbeat between nodes, and in its answer."""
+"""The maximum number of rows of each kind in a `NodeHeartbeat` or `NodeHeartbeatAnswer`."""
 
 
 class Channel(IntEnum):
-    """Control carries votes, heartbeats and answers; bulk carries entries and snapshot chunks."""
+    """The control channel carries votes, heartbeats and responses. The bulk channel carries entries and snapshots."""
 
     CONTROL = 1
     BULK = 2
@@ -42,8 +42,11 @@ class SnapshotChunk(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotAnswer(Message):
-    """`next_offset`: the receiver holds everything before it. `refused`: the transfer ends, and another must start
-    over. `installed`: the snapshot is in its state machine."""
+    """The response to a `SnapshotChunk`.
+
+    The receiver holds all bytes before `next_offset`. `refused` ends the transfer, and a new one must start from the
+    beginning. `installed` means that the receiver's state machine has loaded the snapshot.
+    """
 
     snapshot_id: str
     next_offset: int
@@ -54,24 +57,27 @@ class SnapshotAnswer(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotRequest(Message):
-    """A replica whose state is not to be trusted asks its leader for a snapshot that goes at least up to `index`,
-    although its log lacks nothing."""
+    """A request for a snapshot that covers `index`, from a replica whose log is complete but whose state is wrong."""
 
     index: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report(Message):
-    """A message from one replica's state machine to another's (digests, verdicts), opaque here. It wakes no sleeping
-    group, promises nothing, and may be lost."""
+    """An opaque message between two replicas' state machines, such as a digest or the result of comparing digests.
+
+    It does not wake a sleeping group, and it may be lost.
+    """
 
     content: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class AsleepRow:
-    """A sleeping group: its leader on the sending node, its replica on the receiving one, and the commit index, up to
-    which both hold the log."""
+    """The state of one sleeping (quiesced) group.
+
+    `leader` is on the sending node, and `replica` is on the receiving node. Both hold the log up to `commit`.
+    """
 
     group: GroupId
     leader: ReplicaId
@@ -82,10 +88,11 @@ class AsleepRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeHeartbeat(Message):
-    """One heartbeat for all groups that two nodes share. It belongs to no group, so sender, receiver, term and the
-    envelope's group are 0. `rows` hold the heartbeats of groups that are awake. `asleep` is the number of those that
-    sleep, and `asleep_hash` the hash of their rows, which are `listed` only after the other node said that its hash
-    differs."""
+    """A single heartbeat for all groups that two nodes share. Its sender, receiver, term and group are 0.
+
+    `rows` holds the heartbeats of the active groups. `asleep` is the number of sleeping groups, and `asleep_hash` is
+    the hash of their rows. Those rows are sent, with `listed` set, only after the other node reports a different hash.
+    """
 
     sender: ReplicaId = 0
     to: ReplicaId = 0
@@ -99,8 +106,11 @@ class NodeHeartbeat(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeHeartbeatAnswer(Message):
-    """`rows` hold the answers of groups that are awake. `differs`: this node has another hash; `differing`: groups
-    whose listed row differs here. Neither counts as a sign of life within a group."""
+    """The response to a `NodeHeartbeat`. `rows` holds the responses of the active groups.
+
+    `differs` means that this node's hash of the sleeping groups is different. `differing` names the listed groups whose
+    rows are different here. Neither field counts as a heartbeat response within a group.
+    """
 
     sender: ReplicaId = 0
     to: ReplicaId = 0
@@ -125,7 +135,7 @@ class Envelope:
 
 
 def unpacked(envelopes: Iterable[Envelope]) -> Iterator[Envelope]:
-    """The messages of groups, also those in the rows of heartbeats between nodes."""
+    """Yield the messages of individual groups, including those inside node heartbeats."""
     for envelope in envelopes:
         if isinstance(envelope.message, NodeHeartbeat | NodeHeartbeatAnswer):
             yield from envelope.message.rows
@@ -134,12 +144,12 @@ def unpacked(envelopes: Iterable[Envelope]) -> Iterator[Envelope]:
 
 
 class Receiver(Protocol):
-    """The runtime, as a transport sees it."""
+    """The callbacks through which a transport reports to the runtime."""
 
     def received(self, node: NodeId, envelopes: Sequence[Envelope]) -> None: ...
 
     def connection(self, node: NodeId, *, closed: bool) -> None:
-        """The control connection to that node closed, or is open (again). A closure may be reported twice."""
+        """Report that the control connection to a node closed or opened. A closure may be reported twice."""
 
 
 class Transport(Protocol):

@@ -1,7 +1,7 @@
-"""A network in memory, for tests and as a simple example of a transport.
+"""An in-memory network, for tests and as a simple example of a transport.
 
-Owns the envelopes that were sent and not delivered. Invariants: on each channel between two nodes envelopes arrive in
-order or not at all; `send` delivers nothing, `deliver` does. Must not know: what messages mean.
+`send` only queues envelopes, and `deliver` delivers them. On each channel between two nodes, envelopes arrive in order
+or are lost.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.transport.interface import Channel, Envelope, Receiver
 
 QUEUE_MAX = 100_000
-"""Calls of `send` that wait for delivery; further ones are lost."""
+"""The maximum number of `send` calls that wait for delivery. Further envelopes are lost."""
 
 
 class MemoryNetwork:
-    """Its owner calls `deliver`."""
+    """A network that delivers envelopes only when its owner calls `deliver`."""
 
     def __init__(self) -> None:
         self._receivers: dict[NodeId, Receiver] = {}
         self._queue: deque[tuple[NodeId, NodeId, Channel, tuple[Envelope, ...]]] = deque()
         self._cut: set[tuple[NodeId, NodeId]] = set()
         self.held: set[tuple[NodeId, Channel]] = set()
-        """Receiving ends that have stopped reading. What is sent there waits, in order."""
+        """The (node, channel) pairs that have stopped reading. Envelopes for them wait in order."""
         self._waiting: deque[tuple[NodeId, NodeId, Channel, tuple[Envelope, ...]]] = deque()
         self.delivered = 0
         self.lost = 0
@@ -33,18 +33,18 @@ class MemoryNetwork:
         return MemoryTransport(self, node)
 
     def join(self, node: NodeId, receiver: Receiver) -> None:
-        """A node is there (again)."""
+        """Attach a node to the network."""
         self._receivers[node] = receiver
 
     def connect(self, node: NodeId) -> None:
-        """Report open connections between that node and all others that it can reach."""
+        """Report open connections between the node and every node that it can reach."""
         for other in list(self._receivers):
             if other != node and (node, other) not in self._cut:
                 self._receivers[other].connection(node, closed=False)
                 self._receivers[node].connection(other, closed=False)
 
     def leave(self, node: NodeId) -> None:
-        """The node's process ended: what was sent to it is lost, and the others see its connection close."""
+        """Simulate the exit of a node. Envelopes for it are lost, and its peers see the connection close."""
         self._receivers.pop(node, None)
         self._queue = deque(item for item in self._queue if item[1] != node)
         for other in list(self._receivers):
@@ -52,14 +52,14 @@ class MemoryNetwork:
                 self._receivers[other].connection(node, closed=True)
 
     def cut(self, one: NodeId, other: NodeId) -> None:
-        """Lose everything that the two send each other; their connection does not close."""
+        """Drop all traffic between two nodes without closing their connection."""
         self._cut |= {(one, other), (other, one)}
 
     def heal(self) -> None:
         self._cut.clear()
 
     def release(self) -> None:
-        """Held ends read again."""
+        """Resume delivery to the receivers in `held`."""
         self.held.clear()
         waiting, self._waiting = self._waiting, deque()
         self._queue.extendleft(reversed(waiting))
@@ -71,7 +71,7 @@ class MemoryNetwork:
         self._queue.append((sender, node, channel, tuple(envelopes)))
 
     def deliver(self, sends_max: int = QUEUE_MAX) -> int:
-        """Deliver what was sent, and what that causes; returns how many calls of `send` were delivered."""
+        """Deliver queued envelopes and any that they trigger. Return the number of `send` calls delivered."""
         count = 0
         while self._queue and count < sends_max:
             item = self._queue.popleft()
@@ -90,7 +90,7 @@ class MemoryNetwork:
 
 
 class MemoryTransport:
-    """One node's end."""
+    """One node's endpoint of a `MemoryNetwork`."""
 
     def __init__(self, network: MemoryNetwork, node: NodeId) -> None:
         self._network = network

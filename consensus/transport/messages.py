@@ -1,7 +1,7 @@
-"""Encodes single messages as protobuf, and decodes them.
+"""Encode and decode individual messages as protobuf.
 
-Owns the mapping of each kind of message. Invariants: numbers are checked for range here, except Raft indexes and terms,
-which the core checks; payloads are views into the received bytes. Must not know: frames, senders, streams.
+The decoder checks the range of numbers, except for the Raft indexes and terms that the core checks. It returns payloads
+as views into the received bytes.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from paramserver.consensus.transport.interface import (
 from paramserver.consensus.v1 import consensus_pb2 as pb
 
 NUMBER_MAX = 2**63
-"""Received terms, indexes, incarnations and offsets are lower than this."""
+"""The exclusive upper limit on received terms, indexes, incarnations and offsets."""
 _SNAPSHOT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _KINDS = {int(kind): kind for kind in EntryKind}
 
@@ -63,8 +63,10 @@ def size_of(payload: Payload) -> int:
 
 
 def encode_envelope(out: pb.Envelope, envelope: Envelope, payloads: list[Payload]) -> None:
-    """Write the envelope into `out`, and append its payloads to `payloads`, by reference. Raises `InvariantViolated`
-    for a note longer than `NOTE_BYTES_MAX`, and for a message that never travels."""
+    """Write the envelope into `out`, and append its payloads to `payloads` without copying them.
+
+    Raises `InvariantViolated` for a note longer than `NOTE_BYTES_MAX`, or for a local-only message.
+    """
     message = envelope.message
     out.group = envelope.group
     out.from_replica = message.sender
@@ -239,7 +241,7 @@ def _encode_meta(meta: SnapshotMeta) -> pb.SnapshotMeta:
 
 
 class Cursor:
-    """Cuts the payload of a frame into pieces."""
+    """Splits the payload section of a frame into consecutive views."""
 
     __slots__ = ("_at", "_payload")
 
@@ -267,7 +269,7 @@ def number(name: str, value: int) -> int:
 
 
 def decode_envelope(envelope: pb.Envelope, incarnation: int, cursor: Cursor) -> Envelope:
-    """Raises `BadFrame`. `incarnation`: of the node that sent the frame."""
+    """Decode one envelope. `incarnation` is the sending node's start count. Raises `BadFrame`."""
     _check_note("note", envelope.note)
     return Envelope(envelope.group, _decode_body(envelope, incarnation, cursor), envelope.note)
 
@@ -482,7 +484,7 @@ def _decode_entry(entry: pb.EntryHeader, cursor: Cursor) -> Entry:
 
 
 def _snapshot_id(text: str) -> str:
-    """Check a snapshot's id, because it becomes a file name."""
+    """Validate a snapshot ID, which is later used as a file name."""
     if not _SNAPSHOT_ID.fullmatch(text):
         raise BadFrame("snapshot_id: expected 1 to 100 letters, digits, '.', '_' and '-'")
     return text

@@ -1,9 +1,10 @@
-"""The `Transport` between the nodes of a cluster: introductions over grpc.aio, frames over separate sockets.
+"""Connect the nodes of a cluster, with a gRPC handshake (introduction) followed by frames on separate sockets.
 
-Owns one link to each peer, the listener, and whether a peer is connected. Invariants: a peer counts as connected while
-control connections are open in both directions; each change is reported once; if a peer has restarted, a break is
-reported first; a peer's last control message is always followed by the report of a break (C2 closed-connection). Must
-not know: groups, what messages mean, who owns the gRPC server.
+The transport owns a listener and one link per peer. A peer counts as connected while control connections are open in
+both directions.
+
+The receiver is told of every change in a peer's connection. If a peer has restarted, a closure is reported before the
+new connection. A closure is always reported after a peer's last control message (C2 closed-connection).
 """
 
 from __future__ import annotations
@@ -30,14 +31,15 @@ from paramserver.consensus.transport.sockets.wire import Origin
 
 LIFE_BYTES = 8
 REPORT_S = 1.0
-"""How often a node with a new folder reports the members that it waits for."""
+"""How often a node with a new data directory reports the members that it is waiting for."""
 
 
 class NodeTransport:
-    """Made and used on the event loop's thread only.
+    """The `Transport` of a server. Create and use it only on the event loop's thread.
 
-    Register it on the node's gRPC server, start the server, call `start()`, wait for `introduced()`, and only then
-    start the runtime. `addresses` holds every member, this node too."""
+    Register it on the node's gRPC server, start the server, call `start()`, and wait for `introduced()`. Start the
+    runtime only after that. `addresses` lists every member, including this node.
+    """
 
     def __init__(
         self,
@@ -54,12 +56,18 @@ class NodeTransport:
         security: Security | None = None,
         post: Post | None = None,
     ) -> None:
-        """`known_answers`, `durability`: see `Introductions`. `dial`: addresses that must be dialled at another one
-        from this node (a proxy, a tunnel); other nodes are not told of it. `peer_listen`: host:port at which this node
-        takes frames of others; by default the host of its address with any free port. `security`: of the sockets
-        between nodes; None: plain text. `post`: by which threads hand over what they received, so that the host handles
-        it together with what other threads tell it; None: each frame alone. Raises `ValueError` for invalid options, or
-        when this node is not in `addresses`."""
+        """Create the transport. See `Introductions` for `known_answers` and `durability`.
+
+        Args:
+            dial: Maps a peer's address to the address that this node dials instead, such as a proxy or tunnel.
+            peer_listen: The host:port on which to receive frames. The default is this node's host and any free port.
+            security: Secures the sockets between nodes. None means plain text.
+            post: Passes frames from reader threads to the host, which can batch them with other threads' work. With
+                None, each frame is scheduled separately.
+
+        Raises:
+            ValueError: The options are invalid, or this node is not in `addresses`.
+        """
         options = options or TransportOptions()
         problems = options.validate()
         if folder.node not in addresses:
@@ -67,7 +75,7 @@ class NodeTransport:
         if problems:
             raise ValueError("; ".join(problems))
         self.dropped: Counter[str] = Counter()
-        """Messages and connections that were lost or refused, by reason."""
+        """The number of lost or rejected messages and connections, by reason."""
         self.introductions = Introductions(
             folder,
             incarnation=incarnation,
@@ -91,7 +99,7 @@ class NodeTransport:
         self._lives: dict[NodeId, int] = {}
         self._connected: set[NodeId] = set()
         self._heard: set[NodeId] = set()
-        """Peers that sent a message since the last report about them."""
+        """The peers that have sent a message since their connection state was last reported."""
         self.service = PeerService(introductions=self.introductions, dropped=self.dropped)
         self._listener = FrameListener(
             node=folder.node,
@@ -119,21 +127,25 @@ class NodeTransport:
     # --- start and end ----------------------------------------------------------------------------------------------
 
     def register(self, server: grpc.aio.Server) -> None:
-        """Take introductions on the node's gRPC server, which must be made with `server_options`, and frames on another
-        port. Raises `OSError` when that port can't be bound."""
+        """Register the handshake on the node's gRPC server, and listen for frames on a separate port.
+
+        The server must have been created with `server_options`. Raises `OSError` if the port cannot be bound.
+        """
         server.add_generic_rpc_handlers((self.service.handlers(),))
         self.introductions.peer_port = self._listener.listen(self._peer_listen)
 
     def start(self) -> None:
-        """Connect to the peers, and again whenever a connection breaks."""
+        """Connect to the peers, and reconnect whenever a connection breaks."""
         self._started = True
         for link in self._links.values():
             link.start()
 
     async def introduced(self, waiting: Callable[[list[NodeId]], None] | None = None) -> None:
-        """Wait until this node may vote and acknowledge: every member must have confirmed its folder, now or before an
-        earlier start. `waiting` is called about once a second with the members that are missing. Raises
-        `IntroductionRefused` when a member refuses this node."""
+        """Wait until every member has confirmed this node's data directory, in this run or an earlier one.
+
+        Only then may the node vote and acknowledge entries. `waiting` is called about once per second with the missing
+        members. Raises `IntroductionRefused` if a member rejects this node.
+        """
         introductions = self.introductions
         while not introductions.activated:
             if introductions.refusals:
@@ -158,13 +170,15 @@ class NodeTransport:
         return FolderReplaced(text) if introductions.other_folder else IntroductionRefused(text)
 
     async def outdated(self) -> FolderOutdated:
-        """Returns when a member reports that it has met this node's folder with a later incarnation: then the folder is
-        an old copy, and must not take part. Otherwise never returns."""
+        """Wait until a member reports that this node's data directory is outdated, and return the error.
+
+        Such a directory is an old copy, and the node must stop taking part.
+        """
         await self.introductions.outdated.wait()
         return FolderOutdated("; ".join(text for _, text in sorted(self.introductions.refusals.items())))
 
     def check_folder(self) -> None:
-        """Raises `FolderOutdated` if a member has reported that already."""
+        """Raise `FolderOutdated` if a member has reported that this node's data directory is outdated."""
         if self.introductions.outdated.is_set():
             raise self._refused()
 
@@ -177,11 +191,13 @@ class NodeTransport:
         """Peers with open control connections in both directions."""
         return frozenset(self._connected)
 
-    # --- members that come and go -------------------------------------------------------------------------------------
+    # --- membership changes -----------------------------------------------------------------------------------------
 
     async def admit(self, node: NodeId, address: str, uuid: bytes) -> None:
-        """Group 0 decided that the node belongs to the cluster, at this address and with this folder only. That is
-        durable when this returns. From then on the node is dialled, and another folder with its number is refused."""
+        """Durably record a node that the metadata group (group 0) has admitted, and connect to it.
+
+        From then on, any other data directory that claims this node ID is rejected.
+        """
         if node == self._node:
             raise ValueError(f"node {node} is this node")
         link, known = self._links.get(node), self.introductions.known(node)
@@ -189,18 +205,17 @@ class NodeTransport:
             return
         await self.introductions.admit(node, address, uuid)
         if link is not None and known == uuid and link.up and link.at == address:
-            link.address = address  # The node has moved, and is connected at its new address already.
+            link.address = address  # The node has moved and is already connected at its new address.
             return
         if link is not None and link.address == address and known is None:
-            return  # The link is there already, and introduces the two nodes.
+            return  # The existing link will perform the handshake.
         await self._unlink(node)
         link = self._links[node] = self._link(node, address)
         if self._started:
             link.start()
 
     async def dismiss(self, node: NodeId) -> None:
-        """The node has left the cluster: it is not dialled any more, and refused when it connects. That is durable when
-        this returns."""
+        """Durably remove a node that has left the cluster. Stop dialling it, and reject its connections."""
         await self.introductions.dismiss(node)
         await self._unlink(node)
 
@@ -220,7 +235,7 @@ class NodeTransport:
 
     async def _unlink(self, node: NodeId) -> None:
         link = self._links.pop(node, None)
-        # The next folder with that number begins with incarnation 1 again.
+        # A new data directory with this node ID starts again at incarnation 1.
         self._lives.pop(node, None)
         self._update_connected(node)
         if link is not None:
@@ -232,7 +247,7 @@ class NodeTransport:
         return lambda _: self._update_connected(node)
 
     def control_connection(self, node: NodeId, *, incarnation: int, opened: bool) -> None:
-        """A control connection from a peer was opened or closed."""
+        """Record that a control connection from a peer opened or closed."""
         if opened and incarnation > self._lives.get(node, 0):
             self._lives[node] = incarnation
             self._report(node, connected=False)
@@ -241,7 +256,8 @@ class NodeTransport:
             self._links[node].peer_connected()
         self._update_connected(node)
         if not self._streams[node] and node in self._heard:
-            # The outgoing connection closed first. A heartbeat that was read afterwards has revived a dead leader.
+            # The outgoing connection closed first, and a heartbeat read after that may have made a dead leader look
+            # alive. Report the closure again.
             self.connection(node, closed=True)
 
     def _update_connected(self, node: NodeId) -> None:
@@ -257,7 +273,7 @@ class NodeTransport:
             self._connected.discard(node)
         self.connection(node, closed=not connected)
 
-    # --- Receiver of the listener -----------------------------------------------------------------------------------
+    # --- callbacks from the listener --------------------------------------------------------------------------------
 
     def received(self, node: NodeId, envelopes: Sequence[Envelope]) -> None:
         self._heard.add(node)

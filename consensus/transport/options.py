@@ -1,4 +1,4 @@
-"""Times and limits of connections between nodes. Must not know: what travels."""
+"""The timeouts and limits of connections between nodes."""
 
 from __future__ import annotations
 
@@ -11,44 +11,51 @@ MIB = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportOptions:
-    """The same on all nodes of a cluster."""
+    """Transport options. All nodes of a cluster use the same values."""
 
     message_bytes_max: int = 32 * MIB
-    """Maximum length of a frame. A longer one is refused before memory is allocated for it."""
+    """The maximum length of a frame. A longer frame is rejected before memory is allocated for it."""
     stream_window_bytes: int = 4 * MIB
-    """How much a peer or client may send on one stream before it is read. gRPC holds this much for each stream, and the
-    message that is being read. On a link with a long round trip, a stream carries at most this much in each."""
+    """The number of unread bytes that a peer or client may send on one gRPC stream.
+
+    gRPC buffers this much per stream, in addition to the message being read. A stream carries at most this much per
+    round trip, which limits throughput on high-latency links.
+    """
     reconnect_ms_min: int = 100
     reconnect_ms_max: int = 500
-    """Pause before a broken connection is tried again, growing from min to max."""
+    """The delay before reconnecting, which grows from the minimum to the maximum."""
     introduce_ms: int = 2000
-    """Deadline of one introduction, and of opening a connection."""
+    """The timeout for one handshake, and for opening a connection."""
     keepalive_ms: int = 10_000
     keepalive_timeout_ms: int = 5_000
-    """gRPC asks a silent peer for a sign of life after `keepalive_ms`, and gives it up after another
-    `keepalive_timeout_ms`. On connections that carry frames each end sends a sign of life, and looks for one, every
-    `keepalive_timeout_ms`. In both cases a link that falls silent without a reset is noticed after the sum of the
-    two."""
+    """gRPC pings a silent peer after `keepalive_ms`, and disconnects after a further `keepalive_timeout_ms`.
+
+    On frame connections, each end sends a keepalive and checks for one every `keepalive_timeout_ms`. Both mechanisms
+    detect a silent link after the sum of the two values.
+    """
     control_queue_envelopes: int = 8192
     control_queue_bytes: int = 8 * MIB
-    """What may wait to be sent to one peer, with notes and 128 bytes for each envelope; further envelopes are
-    dropped."""
+    """The limit on control messages queued for one peer, counting notes and 128 bytes per envelope. Further envelopes
+    are dropped.
+    """
     bulk_queue_envelopes: int = 8192
     bulk_queue_bytes: int = 64 * MIB
-    """The same for payload, which is held by reference."""
+    """The limit on bulk messages queued for one peer. Their payloads are held by reference."""
     frame_envelopes_max: int = 256
-    """Messages joined into one frame."""
+    """The maximum number of messages combined into one frame."""
     frame_bytes_max: int = 1 * MIB
-    """Payload, with its description, joined into one frame; a larger message goes alone."""
+    """The maximum size of the messages combined into one frame. A larger message is sent alone."""
 
     @property
     def quiet_looks_max(self) -> int:
-        """A peer is given up after this many checks in a row without a sign of life. Checks are counted, not time,
-        because a process that stood still itself could not receive anything."""
+        """The number of consecutive keepalive checks that a peer may miss before it is disconnected.
+
+        This counts checks instead of time, because a process cannot receive anything while it is itself stalled.
+        """
         return max(2, self.keepalive_ms // self.keepalive_timeout_ms)
 
     def validate(self) -> list[str]:
-        """All problems at once, one line each."""
+        """Return one message per invalid option."""
         problems = []
         for field in fields(self):
             value = getattr(self, field.name)

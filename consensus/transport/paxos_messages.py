@@ -1,4 +1,4 @@
-"""Encodes and decodes the messages of Paxos phase 1. The core checks their indexes and ballots."""
+"""Encode and decode the messages of Paxos phase 1. The core checks their indexes and ballots."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def encode(out: pb.Envelope, message: Prepare | Promise | Fetch) -> None:
 
 
 def decode(envelope: pb.Envelope, incarnation: int) -> Prepare | Promise | Fetch:
-    """The envelope's body must be one of the three."""
+    """Decode an envelope whose body is a `Prepare`, `Promise` or `Fetch`."""
     sender, to, term = envelope.from_replica, envelope.to_replica, envelope.term
     if envelope.HasField("prepare"):
         return Prepare(sender=sender, to=to, term=term, incarnation=incarnation, transfer=envelope.prepare.transfer)

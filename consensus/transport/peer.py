@@ -1,8 +1,8 @@
-"""The connections from this node to one peer.
+"""Maintain the outgoing connections from this node to one peer.
 
-Owns two connections (control and bulk), their queues, and the pauses between attempts. Invariants: one channel never
-waits for the other (bug: control_over_bulk); while there is no control connection, nothing is queued; before each
-control connection the two nodes introduce themselves again. Must not know: what messages mean.
+The control connection carries small urgent messages, and the bulk connection carries payloads. Each has its own queue,
+and neither waits for the other (bug: control_over_bulk). Nothing is queued while the control connection is down. The
+nodes repeat their handshake (introduction) before each new control connection.
 """
 
 from __future__ import annotations
@@ -32,8 +32,11 @@ _log = logging.getLogger(__name__)
 
 
 class PeerLink:
-    """`changed(up)` is called when the control connection opens, and when it breaks. `dial`: addresses that must be
-    dialled at another one from this node."""
+    """The link to one peer.
+
+    `changed(up)` is called when the control connection opens or breaks. `dial` maps an address to the address that this
+    node dials instead, such as a proxy.
+    """
 
     def __init__(
         self,
@@ -51,7 +54,7 @@ class PeerLink:
     ) -> None:
         self.node = node
         self.address = address
-        """The address that all members know."""
+        """The peer's address in the member list."""
         self._dial = dial
         self._open_channel = open_channel
         self.up = False
@@ -87,15 +90,14 @@ class PeerLink:
 
     @property
     def at(self) -> str:
-        """The address to dial: the one that all members know; and while no connection succeeds, in turn the one that
-        the peer itself has told."""
+        """The address to dial. While dialling fails, it alternates between `address` and the peer's own report."""
         told = self._introductions.addresses.get(self.node, "")
         return told if told and self._as_told else self.address
 
     # --- sending ----------------------------------------------------------------------------------------------------
 
     def queue_for(self, channel: Channel) -> SendQueue:
-        """Each channel has a queue and a connection of its own."""
+        """Return the channel's queue. Each channel has its own queue and connection."""
         return self._queues[channel]
 
     def send(self, channel: Channel, envelopes: Sequence[Envelope]) -> None:
@@ -107,7 +109,7 @@ class PeerLink:
     # --- connecting -------------------------------------------------------------------------------------------------
 
     def peer_connected(self) -> None:
-        """The peer has just connected to this node, so it can be reached: dial at once instead of waiting."""
+        """Retry immediately, because the peer has just connected to this node and is therefore running."""
         if not self.up:
             self._sign_of_life.set()
 
@@ -120,7 +122,7 @@ class PeerLink:
         self._channel = self._open_channel(where, client_arguments(self._options))
 
     def _frames_address(self) -> str:
-        """The peer's host, with the port that it told for frames."""
+        """Return the address to dial for frames, which combines the peer's host with the port that it reported."""
         address = f"{self.at.rpartition(':')[0]}:{self._introductions.peer_ports[self.node]}"
         return self._dial.get(address, address)
 
@@ -142,13 +144,13 @@ class PeerLink:
             try:
                 await self._connected()
             except grpc.RpcError:
-                # The peer is away, or the two do not trust each other.
+                # The peer is unreachable, or authentication failed.
                 await self._security.report(self._dial.get(self.at, self.at))
             except (asyncio.InvalidStateError, grpc.aio.UsageError, OSError, BadFrame):
-                pass  # The peer went away or refuses. The state of the link and the log say so already.
+                pass  # The peer disconnected or rejected this node. The link's state and the log already show this.
             except Exception as error:
-                # The peer answered with invalid bytes, or its uuid could not be stored. Go on trying: if this task
-                # ended, the link would never come back.
+                # The peer sent invalid bytes, or its UUID could not be stored. Keep retrying, because the link would
+                # never recover if this task ended.
                 self._dropped["link_failed"] += 1
                 _log.error("the link to node %d: %s: %s", self.node, type(error).__name__, error)
             finally:
@@ -165,14 +167,14 @@ class PeerLink:
 
     async def _pause(self, pause_ms: int) -> None:
         """Wait until the next attempt is due, or the peer connects to this node."""
-        # Not `wait_for`: in Python 3.11 it may ignore a cancellation that comes together with the event.
+        # Avoid `wait_for`. In Python 3.11 it can ignore a cancellation that coincides with the event.
         try:
             async with asyncio.timeout(pause_ms / 1000):
                 await self._sign_of_life.wait()
         except TimeoutError:
             return
         self._sign_of_life.clear()
-        # A gRPC channel that failed before waits before it connects again; a new one does not.
+        # Replace the gRPC channel, because a channel that has failed backs off before it reconnects.
         await self._close_channel()
         self._make_channel()
 
@@ -192,7 +194,7 @@ class PeerLink:
         self.up = True
         self._sign_of_life.clear()
         self._changed(True)
-        # The bulk connection may break and come back; the peer still counts as connected.
+        # The peer still counts as connected while the bulk connection reconnects.
         beside = asyncio.create_task(bulk.run(), name=f"peer-{self.node}-bulk")
         try:
             await control.serve(connection)

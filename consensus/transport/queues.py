@@ -1,7 +1,6 @@
-"""The queue of envelopes to one peer on one channel.
+"""Queue the envelopes for one peer on one channel.
 
-Invariants: order is kept; when the queue is full, new envelopes are dropped, as if the network had lost them. Must not
-know: streams.
+The queue preserves order. When it is full, it drops new envelopes as if the network had lost them.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from paramserver.consensus.transport.codec import carried_bytes
 from paramserver.consensus.transport.interface import Envelope
 
 ENVELOPE_BYTES = 128
-"""Bytes that an envelope counts in addition to note and payload."""
+"""The size charged for each envelope in addition to its note and payload."""
 
 
 class SendQueue:
-    """Used on the event loop's thread only."""
+    """A queue with count and size limits. Use it only on the event loop's thread."""
 
     def __init__(self, *, envelopes_max: int, bytes_max: int) -> None:
         self._envelopes_max = envelopes_max
@@ -27,13 +26,13 @@ class SendQueue:
         self._bytes = 0
         self._wake = asyncio.Event()
         self.bypass: Callable[[Envelope], bool] | None = None
-        """Set while the sender is idle. It may send a single envelope immediately, and then returns True."""
+        """A callback that is set while the sender is idle. It returns True if it sent the envelope without queueing."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def put(self, envelopes: Sequence[Envelope]) -> int:
-        """Queue them; returns how many were dropped because the queue is full."""
+        """Queue the envelopes, and return how many were dropped because the queue is full."""
         if self.bypass is not None and len(envelopes) == 1 and not self._waiting and self.bypass(envelopes[0]):
             return 0
         lost = 0
@@ -49,7 +48,7 @@ class SendQueue:
         return lost
 
     def take(self, *, envelopes_max: int, bytes_max: int) -> list[Envelope]:
-        """The next for one frame; empty when nothing waits."""
+        """Remove and return the envelopes for the next frame. The list is empty if the queue is empty."""
         taken: list[Envelope] = []
         total = 0
         while self._waiting and len(taken) < envelopes_max:
@@ -72,7 +71,7 @@ class SendQueue:
         await self._wake.wait()
 
     def clear(self) -> int:
-        """Forget everything; returns how many messages."""
+        """Discard all queued envelopes, and return their number."""
         count = len(self._waiting)
         self._waiting.clear()
         self._bytes = 0

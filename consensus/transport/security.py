@@ -1,7 +1,4 @@
-"""How connections between nodes are secured: not at all, or by what the server passes in.
-
-Must not know: certificates, TLS.
-"""
+"""Define how connections between nodes are secured. The server supplies TLS, and the default is plain text."""
 
 from __future__ import annotations
 
@@ -10,22 +7,25 @@ from typing import Protocol
 
 
 class Security(Protocol):
-    """Both ends of the sockets between nodes, on the event loop. `dialled` and `accepted` take a connection and return
-    one that is used in its place. They close it and raise `OSError` when the other end is no node of the cluster."""
+    """Secures both ends of the sockets between nodes. Its methods run on the event loop.
+
+    `dialled` and `accepted` take a connection and return the socket to use instead. If the other end is not a node of
+    the cluster, they close the connection and raise `OSError`.
+    """
 
     async def dialled(self, connection: socket.socket, host: str) -> socket.socket: ...
 
     async def accepted(self, connection: socket.socket) -> socket.socket: ...
 
     async def report(self, address: str) -> None:
-        """An introduction at `address` failed: log why, if that is due to the security."""
+        """Log the cause of a failed handshake with `address`, if the cause is a security problem."""
 
     def bulk(self, connection: socket.socket) -> socket.socket:
-        """This connection is going to carry payloads. Returns the one that its thread uses in its place."""
+        """Return the socket that a bulk thread should use to carry payloads over this connection."""
 
 
 class PlainText:
-    """Nothing is encrypted, and everybody is believed."""
+    """No encryption and no authentication."""
 
     async def dialled(self, connection: socket.socket, host: str) -> socket.socket:
         return connection

@@ -1,1 +1,1 @@
-"""Generated protobuf and gRPC stubs; make protos writes them from proto/paramserver/v1."""
+"""Protobuf and gRPC stubs. `make protos` generates them from proto/paramserver/v1."""

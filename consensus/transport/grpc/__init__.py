@@ -1,1 +1,4 @@
-"""The introduction of two nodes over grpc.aio. Their messages then travel on separate sockets."""
+"""The gRPC handshake (introduction) in which two nodes exchange identities. Later messages use separate sockets.
+
+`introduction` performs the checks, `service` receives the RPC, and `arguments` configures gRPC.
+"""

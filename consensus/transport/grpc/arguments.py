@@ -1,4 +1,4 @@
-"""`TransportOptions` as channel arguments of gRPC. Must not know: what travels."""
+"""Convert `TransportOptions` to gRPC channel arguments."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.consensus.transport.options import MIB, TransportOptions
 
 ChannelArguments: TypeAlias = list[tuple[str, int | str]]
 OpenChannel: TypeAlias = Callable[[str, ChannelArguments], grpc.aio.Channel]
-"""Opens a channel to host:port. The server passes it in, because one module opens all its channels."""
+"""Opens a channel to host:port. The server injects this function, so that a single module opens all of its channels."""
 
 
 def _shared(options: TransportOptions) -> ChannelArguments:
@@ -23,15 +23,17 @@ def _shared(options: TransportOptions) -> ChannelArguments:
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.max_frame_size", 16 * MIB - 1),
-        # With this probe gRPC would choose the window of a stream itself, and could exceed the bound.
+        # With the probe enabled, gRPC would size the stream window itself and could exceed the limit.
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", options.stream_window_bytes),
     ]
 
 
 def client_arguments(options: TransportOptions) -> ChannelArguments:
-    """Arguments of a channel to a peer. With the local pool each channel has its own connection; otherwise two channels
-    to the same address share one."""
+    """Return the arguments for a channel to a peer.
+
+    The local subchannel pool gives each channel its own connection. By default, channels to one address share one.
+    """
     return [
         *_shared(options),
         ("grpc.use_local_subchannel_pool", 1),
@@ -41,13 +43,15 @@ def client_arguments(options: TransportOptions) -> ChannelArguments:
 
 
 def server_options(options: TransportOptions | None = None) -> ChannelArguments:
-    """Options of the `grpc.aio.server` on which a `NodeTransport` is registered. Without `so_reuseport=0` a second
-    process could bind the same port without an error."""
+    """Return the options for the `grpc.aio.server` on which a `NodeTransport` is registered.
+
+    Without `so_reuseport=0`, a second process could bind the same port without an error.
+    """
     options = options or TransportOptions()
     return [
         *_shared(options),
         ("grpc.so_reuseport", 0),
-        # Peers send keepalive pings on streams without data, which gRPC would otherwise take for an attack.
+        # Peers send keepalive pings on idle streams, which gRPC would otherwise treat as abuse.
         ("grpc.http2.min_ping_interval_without_data_ms", max(1, options.keepalive_ms // 2)),
         ("grpc.http2.max_ping_strikes", 0),
     ]

@@ -1,13 +1,14 @@
-"""The introduction of two nodes: each tells the other its identity, and stores that of the other (I2 node-identity).
+"""Run the introduction, a handshake in which two nodes exchange and store their identities (I2 node-identity).
 
-Owns the checks of an introduction, and how long a new folder must wait. Invariants:
+A node's identity includes the UUID of its data directory (`folder` in the code) and its incarnation, which counts the
+starts on that directory. The checks keep a node that has lost data from taking part as if it still had the data.
 
-* a node confirms a peer's folder uuid only after it has stored that durably;
-* another uuid for a known node is always refused, and the refusal names the command that repairs it;
-* so is a folder with a lower incarnation than was met before, which is an old copy;
-* a node with a new folder takes part only when every other member has confirmed its uuid.
+Invariants:
 
-Must not know: streams, groups.
+* A node confirms a peer's UUID only after storing it durably.
+* A known node with a different UUID is always rejected, and the rejection names the command that fixes it.
+* A node with a lower incarnation than before is rejected, because its directory is an old copy.
+* A node with a new directory takes part only after every other member has confirmed its UUID.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ UUID_BYTES = 16
 LIFE_BYTES_MAX = 16
 PORT_MAX = 65535
 DURABILITY_MAX = 32
-"""Characters of a peer's durability that are stored."""
+"""The maximum number of characters kept from a peer's durability setting."""
 
 
 _log = logging.getLogger(__name__)
 
 
 class DirectoryIdentity(Protocol):
-    """`paramserver.consensus.storage.identity.NodeIdentity` by shape."""
+    """The part of `paramserver.consensus.storage.identity.NodeIdentity` that introductions use."""
 
     @property
     def cluster(self) -> bytes: ...
@@ -66,26 +67,26 @@ class DirectoryIdentity(Protocol):
     def activated(self) -> bool: ...
 
     def remember_peer(self, node: NodeId, uuid: bytes) -> None:
-        """Durably; touches the disk."""
+        """Durably store the peer's UUID. This blocks on the disk."""
 
     def replace_peer(self, node: NodeId, uuid: bytes) -> None:
-        """Durably, whatever was known before; touches the disk."""
+        """Durably overwrite the peer's UUID. This blocks on the disk."""
 
     def forget_peer(self, node: NodeId) -> None:
-        """Durably; touches the disk."""
+        """Durably remove the peer. This blocks on the disk."""
 
     def meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> None:
-        """Durably; touches the disk."""
+        """Durably store the peer's latest start. This blocks on the disk."""
 
     def remember_features(self, node: NodeId, uuid: bytes, features: Collection[str]) -> None:
-        """Durably; touches the disk."""
+        """Durably store the peer's features. This blocks on the disk."""
 
     def activate(self) -> None:
-        """Durably; touches the disk."""
+        """Durably record that every member has confirmed this directory. This blocks on the disk."""
 
 
 class Introductions:
-    """Both ends of the handshake, on the event loop; the disk is touched on other threads."""
+    """Both ends of the handshake. It runs on the event loop and writes to disk on other threads."""
 
     def __init__(
         self,
@@ -97,55 +98,65 @@ class Introductions:
         life: bytes = b"",
         durability: str = "",
     ) -> None:
-        """`life`: random bytes of this process. The incarnation counts the starts of a folder, so if the folder is
-        replaced by an older copy, an incarnation comes a second time, with another `life`. `durability`: what an
-        acknowledgement of this node means; it is compared with that of the others. `known_answers`: results of this
-        node's arithmetic, by name; those that both nodes have must be equal."""
+        """Set up the handshake for this node.
+
+        Args:
+            known_answers: Named results of fixed test computations. Two nodes must agree on the results that both have.
+                The names also tell peers which features this node supports.
+            life: Random bytes that identify this process run. After a directory is replaced by an older copy, an
+                incarnation repeats with a different `life`.
+            durability: This node's `--durability` setting, which is compared with its peers' settings.
+        """
         self._folder = folder
         self._incarnation = incarnation
         self._life = life
         self._lives = folder.lives
-        """(incarnation, `life`) of the latest start of each peer that was met. Written to the disk a little later."""
+        """The (incarnation, `life`) of each peer's latest known start. It is written to disk in the background."""
         self._storing: set[asyncio.Task[None]] = set()
         self._members = dict(members)
         self._known_answers = dict(known_answers)
         self._known_to: dict[NodeId, frozenset[str]] = folder.features
-        """The names of the known answers that each peer last sent, if this node has them too. They are stored."""
+        """The features (names of known answers) that each peer last sent and this node also has. They are stored on
+        disk.
+        """
         self.in_use: Callable[[], Collection[str]] = tuple
-        """Names of known answers that a node must have to apply what is in the logs."""
+        """Returns the features that a node needs in order to apply the entries in the logs."""
         self._durability = durability
         self._saving = asyncio.Lock()
         self.peer_port = 0
-        """The port at which this node takes frames of other nodes; it is sent to each of them."""
+        """The port on which this node receives frames. Every peer is told this port."""
         self.peer_ports: dict[NodeId, int] = {}
-        """The same port of each peer."""
+        """The port on which each peer receives frames."""
         self.addresses: dict[NodeId, str] = {}
-        """The address of each peer, as it says itself."""
+        """The address that each peer reports for itself."""
         self.on_address: Callable[[NodeId, str], None] = lambda *_: None
-        """Called with a peer and that address."""
+        """Called with a peer and the address that it reported."""
         self.confirmed: set[NodeId] = set()
-        """Members that have stored this folder's uuid."""
+        """The members that have stored this directory's UUID."""
         self.refusals: dict[NodeId, str] = {}
-        """Why a member refuses this node, or this node refuses it; removed when they accept each other."""
+        """For each member, why it rejects this node or this node rejects it. A successful handshake removes the entry.
+        """
         self.differing: dict[NodeId, str] = {}
-        """Peers with another durability than this node, and which."""
+        """The durability setting of each peer whose setting differs from this node's."""
         self.other_folder = False
-        """A member knows this node's number with another folder than this one."""
+        """True if a member knows this node ID with a different data directory."""
         self.outdated = asyncio.Event()
-        """A member has met this folder with a later incarnation, or all others began the cluster anew without it;
-        `refusals` says which."""
+        """Set when a member has seen a later incarnation of this directory, or when all other members have recreated
+        the cluster without this node. `refusals` gives the reason.
+        """
         self._strangers: set[NodeId] = set()
-        """Members that know this node with another folder, while this node knows them with another one, too."""
+        """The members with a mismatch in both directions: each side knows the other with a different directory."""
         self.changed = asyncio.Event()
 
     def missing(self) -> list[NodeId]:
-        """Members that have not confirmed since this process started."""
+        """Return the members that have not confirmed this node since the process started."""
         return sorted(set(self._members) - {self._folder.node} - self.confirmed)
 
     def lacking(self, name: str) -> list[NodeId]:
-        """The members that may lack this feature: they did not report it when they were last met, or were never met.
+        """Return the members that may lack a feature, because they did not report it or have never connected.
 
-        A member that was never met does not count if the feature is in use, because it cannot join without it."""
+        If the feature is in use, members that have never connected are omitted, because they cannot join without it.
+        """
         others = set(self._members) - {self._folder.node}
         if not others.issubset(self._known_to) and name in self.in_use():
             others.intersection_update(self._known_to)
@@ -153,14 +164,14 @@ class Introductions:
 
     @property
     def uuid(self) -> bytes:
-        """The uuid of this node's folder."""
+        """The UUID of this node's data directory."""
         return self._folder.uuid
 
     def known(self, node: NodeId) -> bytes | None:
         return self._folder.peers.get(node)
 
     def refusal_of_sender(self, sender: Origin) -> str:
-        """Why frames of this sender are refused (I2 node-identity); empty if they are accepted."""
+        """Return the reason to reject this sender's frames, or an empty string (I2 node-identity)."""
         if sender.cluster != self._folder.cluster:
             return f"cluster: {sender.cluster.hex()}, expected {self._folder.cluster.hex()}"
         if sender.node == self._folder.node:
@@ -176,7 +187,7 @@ class Introductions:
         return ""
 
     def another_folder(self, node: NodeId, *, known: bytes, shown: bytes) -> str:
-        """Why, and the command that repairs it."""
+        """Return the rejection for a peer with a different data directory, including the command that fixes it."""
         address, here = self._members.get(node, "host:port"), self._members.get(self._folder.node, "host:port")
         return (
             f"node {node} comes with data folder {shown.hex()}, but is known with {known.hex()}: it was wiped or "
@@ -186,7 +197,7 @@ class Introductions:
         )
 
     def another_life(self, node: NodeId, *, shown: bytes) -> str:
-        """The refusal if neither of two nodes has the folder that the other one knows."""
+        """Return the rejection for two nodes that each know the other with a different data directory."""
         return (
             f"node {node}, on data folder {shown.hex()}, and node {self._folder.node}, on {self._folder.uuid.hex()}, "
             "know each other with other folders: the cluster was begun anew, and one of these is of the one before; "
@@ -194,11 +205,11 @@ class Introductions:
         )
 
     def met(self, node: NodeId) -> int:
-        """The highest known incarnation of that node."""
+        """Return the highest known incarnation of that node."""
         return self._lives.get(node, (0, b""))[0]
 
     def outdated_folder(self, node: NodeId, *, met: int, shown: int) -> str:
-        """Why, and the command that repairs it."""
+        """Return the rejection for a peer with an outdated data directory, including the command that fixes it."""
         address, here = self._members.get(node, "host:port"), self._members.get(self._folder.node, "host:port")
         again = "another process with" if shown == met else "only"
         return (
@@ -209,8 +220,10 @@ class Introductions:
         )
 
     def _meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> str:
-        """Note the latest start of a peer. Returns a refusal if a later one is known. The disk is written in the
-        background, because it may have stalled."""
+        """Record a peer's latest start. Return a rejection if it conflicts with a known start, or else an empty string.
+
+        The write runs in the background, because the disk may have stalled.
+        """
         met = self._lives.get(node)
         if met == (incarnation, life):
             return ""
@@ -240,10 +253,10 @@ class Introductions:
         self._storing.add(task)
         task.add_done_callback(self._storing.discard)
 
-    # --- members that come and go ------------------------------------------------------------------------------------
+    # --- membership changes -----------------------------------------------------------------------------------------
 
     async def admit(self, node: NodeId, address: str, uuid: bytes) -> None:
-        """The node belongs to the cluster, with this folder only. That is durable when this returns."""
+        """Durably record that the node belongs to the cluster, with only this data directory."""
         another = self.known(node) != uuid
         async with self._saving:
             await asyncio.to_thread(self._folder.replace_peer, node, uuid)
@@ -267,7 +280,7 @@ class Introductions:
     # --- introductions of peers -------------------------------------------------------------------------------------
 
     async def handle_request(self, request: pb.IntroduceRequest) -> pb.IntroduceResponse:
-        """Answer a peer's introduction. It is accepted only after its uuid is durable here."""
+        """Respond to a peer's introduction. The peer is accepted only after its UUID is stored durably."""
         refusal = self._refusal(request)
         if not refusal:
             refusal = await self._remember(request.node, request.node_uuid)
@@ -327,8 +340,10 @@ class Introductions:
         return self._compare_arithmetic(request.node, request.known_answers)
 
     def _compare_arithmetic(self, node: NodeId, answers: Mapping[str, bytes]) -> str:
-        """Refuse a node whose arithmetic gives other bits, because its replicas would not stay equal to those here.
-        Either node may have known answers that the other lacks."""
+        """Return a rejection if the node's arithmetic is not bit-identical, because its replicas would diverge.
+
+        Either node may have known answers that the other lacks, but the peer must have all that are in use.
+        """
         for name, expected in self._known_answers.items():
             if answers.get(name, expected) != expected:
                 return (
@@ -350,7 +365,8 @@ class Introductions:
             self.on_address(node, address)
 
     def _compare_durability(self, node: NodeId, durability: str) -> None:
-        """Report a peer with another durability. That is allowed, because a cluster is changed node by node."""
+        """Warn if a peer has a different durability setting. This is allowed, because nodes are changed one at a
+        time."""
         if durability in ("", self._durability) or not self._durability:
             self.differing.pop(node, None)
             return
@@ -367,7 +383,7 @@ class Introductions:
         )
 
     async def _remember(self, node: NodeId, uuid: bytes) -> str:
-        """Store a peer's uuid. Returns a refusal if another one is stored."""
+        """Store a peer's UUID. Return a rejection if it conflicts with a stored UUID, or else an empty string."""
         async with self._saving:
             known = self._folder.peers.get(node)
             if known is None:
@@ -397,7 +413,7 @@ class Introductions:
         )
 
     async def handle_response(self, node: NodeId, response: pb.IntroduceResponse) -> str:
-        """Handle a peer's answer. Returns why the two nodes can't connect, or an empty string."""
+        """Handle a peer's response. Return the reason why the nodes cannot connect, or an empty string."""
         self.other_folder = self.other_folder or response.other_folder
         self._strangers.discard(node)
         if response.other_folder and self.known(node) not in (None, response.node_uuid):
@@ -424,7 +440,7 @@ class Introductions:
             self._compare_durability(node, response.durability)
             self._note_address(node, response.address)
             self.confirmed.add(node)
-        # With only one other member it can't be known which of the two belongs to the older cluster.
+        # With only one other member, there is no way to tell which node belongs to the older cluster.
         if response.outdated or (
             len(self._strangers) > 1 and self._strangers >= set(self._members) - {self._folder.node}
         ):
@@ -433,7 +449,7 @@ class Introductions:
         return refusal
 
     async def activate(self) -> None:
-        """Every member has confirmed."""
+        """Durably record that every member has confirmed this node."""
         if not self._folder.activated:
             async with self._saving:
                 await asyncio.to_thread(self._folder.activate)

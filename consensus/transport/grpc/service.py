@@ -1,7 +1,7 @@
-"""The gRPC service that receives introductions.
+"""The gRPC service that receives introductions, the handshakes in which nodes exchange identities.
 
-Invariants: the length of an introduction is checked before it is parsed; each gets an answer, or a status that says
-what is wrong, and refused ones are counted. Must not know: how introductions are judged, frames.
+The service checks a request's length before parsing it. Every request gets a response or an error status, and rejected
+requests are counted.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ INTRODUCE_BYTES_MAX = 16 << 10
 
 
 class PeerService:
-    """Registered on a server by `handlers`."""
+    """The `Peer` service. Register the result of `handlers()` on a gRPC server."""
 
     def __init__(self, *, introductions: Introductions, dropped: Counter[str]) -> None:
         self._introductions = introductions
@@ -49,7 +49,8 @@ class PeerService:
             try:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
             except grpc.aio.InternalError:
-                raise asyncio.CancelledError from None  # It is gone; gRPC would log that as a defect of ours.
+                # The caller has disconnected, and gRPC would log the internal error as a bug in this handler.
+                raise asyncio.CancelledError from None
         response = await self._introductions.handle_request(request)
         if not response.accepted:
             self._dropped["introduction_refused"] += 1

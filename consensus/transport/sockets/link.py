@@ -1,9 +1,8 @@
-"""The sending end of a connection: one channel to a peer.
+"""Dial one connection to a peer, and write frames to it from a queue.
 
-Owns dialling, the hello, the writing of frames from a queue, and when a silent peer is given up. Invariants: payloads
-go from the caller's buffers to the socket without a copy; no frame is sent before the peer accepted this node's hello;
-a peer is given up after `TransportOptions.quiet_looks_max` checks without a sign of life. Must not know: what messages
-mean, other connections, how they are secured.
+The connection opens with a hello message that identifies this node, and no frame is sent until the peer accepts it.
+Large payloads go from the caller's buffers to the socket without a copy. The link disconnects a peer that misses more
+than `TransportOptions.quiet_looks_max` keepalive checks.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from paramserver.consensus.transport.sockets.threads import FrameSender
 
 _log = logging.getLogger(__name__)
 WRITE_BYTES = 1 << 20
-"""Most bytes given to the kernel at once, because the event loop waits meanwhile."""
+"""The maximum size of one write to the kernel. The event loop is blocked during the write."""
 PIECES_MAX = 64
 READ_BYTES = 4096
 BURST_S = 0.001
@@ -46,8 +45,11 @@ class ConnectionEnded(ConnectionError):
 
 
 class FrameLink:
-    """Has one connection at a time. `where` and `uuid`: the address at which the peer takes frames, and the folder that
-    is expected there, both from the last introduction."""
+    """The sending end of one channel, with one connection at a time.
+
+    `where` returns the peer's address for frames, and `uuid` returns the expected UUID of its data directory. Both
+    values come from the last handshake.
+    """
 
     def __init__(
         self,
@@ -82,14 +84,14 @@ class FrameLink:
         """The rest of a frame that bypassed the queue."""
 
     async def run(self) -> None:
-        """Dial and serve, again and again, until cancelled."""
+        """Connect, send and reconnect until cancelled."""
         pause_ms = self._options.reconnect_ms_min
         while True:
             try:
                 await self.serve(await self.dial())
                 pause_ms = self._options.reconnect_ms_min
             except (OSError, BadFrame):
-                pass  # The peer is away, or refuses, which was logged and counted.
+                pass  # The peer is unreachable or rejected this node. A rejection has already been logged and counted.
             except Exception as error:
                 self._failed(error)
             self._dropped["bulk_broken"] += 1
@@ -98,7 +100,7 @@ class FrameLink:
             pause_ms = min(2 * pause_ms, self._options.reconnect_ms_max)
 
     def _failed(self, error: Exception) -> None:
-        """An unexpected error. It is logged, and the link goes on: if it ended here, it would never come back."""
+        """Log and count an unexpected error. The link keeps running, because nothing would restart it."""
         self._dropped["link_failed"] += 1
         text = f"{type(error).__name__}: {error}"
         if text != self._failure:
@@ -108,7 +110,7 @@ class FrameLink:
     # --- opening ----------------------------------------------------------------------------------------------------
 
     async def dial(self) -> socket.socket:
-        """Open a connection. Raises `OSError`, and `BadFrame` when the peer refuses or is not a node."""
+        """Open a connection. Raises `OSError`, or `BadFrame` if the peer rejects this node or is not a node."""
         async with asyncio.timeout(self._options.introduce_ms / 1000):
             connection = await self._security.dialled(await self._connect(), split(self._where())[0])
             try:
@@ -124,15 +126,14 @@ class FrameLink:
         return connection
 
     async def _connect(self) -> socket.socket:
-        """Connect to the first of the host's addresses that answers, because the peer may listen at one of them
-        only."""
+        """Try each of the host's addresses in turn, because the peer may listen on only one of them."""
         loop = asyncio.get_running_loop()
         host, port = split(self._where())
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         problem = OSError(f"{host} has no address")
         for family, kind, protocol, _, address in found:
             try:
-                # Each address gets its share of the time, so that a silent one does not use up that of the others.
+                # Split the timeout, so that an unresponsive address leaves time for the others.
                 async with asyncio.timeout(self._options.introduce_ms / 1000 / len(found)):
                     return await _connected(RESERVE.open(partial(socket.socket, family, kind, protocol)), address)
             except OSError as error:
@@ -153,7 +154,7 @@ class FrameLink:
             self._refusal = text
             _log.error("node %d at %s refuses this node's frames: %s", self._node, self._where(), text)
 
-    # --- open -------------------------------------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------------------------
 
     async def serve(self, connection: socket.socket) -> None:
         """Send what is queued until the connection ends, and close it. May raise `OSError`."""
@@ -204,7 +205,10 @@ class FrameLink:
                     queue.bypass = None
 
     def _bypass(self, write_now: WriteNow, envelope: Envelope) -> bool:
-        """Send on an idle connection without waking `_pump`, which costs as much as the sending. False: queue it."""
+        """Try to send directly on an idle connection. Return False if the envelope must be queued.
+
+        This avoids waking `_pump`, which costs as much as the send itself.
+        """
         now_s = time.monotonic()
         if self._unsent or self._lost or now_s - self._sent_s < BURST_S:
             return False
@@ -221,7 +225,7 @@ class FrameLink:
         return True
 
     async def _hand(self, sender: FrameSender, parts: list[memoryview]) -> None:
-        """Pass a frame to the thread for bulk; returns when that can take another one."""
+        """Pass a frame to the bulk thread, and wait until the thread has room for another."""
         sender.send(parts)
         while not self._lost and sender.full():
             self._waiter = asyncio.get_running_loop().create_future()
@@ -229,8 +233,7 @@ class FrameLink:
         self._waiter = None
 
     async def _write(self, connection: socket.socket, parts: list[memoryview]) -> None:
-        """Write the whole frame. After each `WRITE_BYTES`, over one frame or several, the event loop does other
-        work."""
+        """Write a complete frame. Yield to the event loop after every `WRITE_BYTES`, counted across frames."""
         at = 0
         while at < len(parts):
             piece, total = [], 0
@@ -271,10 +274,10 @@ class FrameLink:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    # --- signs of life ----------------------------------------------------------------------------------------------
+    # --- keepalives -------------------------------------------------------------------------------------------------
 
     def _read(self, connection: socket.socket) -> None:
-        """The peer sends nothing on this connection but signs of life."""
+        """Read the peer's keepalives, which are the only data that it sends on this connection."""
         try:
             data = connection.recv(READ_BYTES, socket.MSG_DONTWAIT)
         except (BlockingIOError, InterruptedError):
@@ -309,7 +312,7 @@ def _write_now(connection: socket.socket, parts: list[memoryview]) -> list[memor
     try:
         sent = connection.sendmsg(parts)
     except OSError:
-        return parts  # `_pump` waits for room, or meets the error again.
+        return parts  # `_pump` will wait for buffer space or hit the same error.
     return [parts[0][sent:]] if sent < len(parts[0]) else []
 
 

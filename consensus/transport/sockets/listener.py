@@ -1,8 +1,11 @@
-"""The receiving end of connections between nodes: a port, and for each peer a connection for control and one for bulk.
+"""Accept connections from other nodes, and read their frames.
 
-Owns the listening socket, the check of each hello, and the reading of control; a thread reads bulk (`threads.py`).
-Invariants: nothing is kept of who has not said a good hello; a malformed frame, or one from a stranger, ends its
-connection, is counted, and has no other effect. Must not know: what messages mean, groups, how connections are secured.
+Each peer opens a control connection for small urgent messages and a bulk connection for payloads. The event loop reads
+control connections, and a thread reads each bulk connection (`threads.py`).
+
+A connection starts with a hello message that identifies the peer. No per-peer state is kept until the hello is
+accepted. A malformed frame, or a frame from an unknown node, is counted and closes its connection. It has no other
+effect.
 """
 
 from __future__ import annotations
@@ -31,19 +34,21 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 UNKNOWN_MAX = 32
-"""Connections that have sent no hello yet. For a further one the oldest is closed; a peer sends its hello at once."""
+"""The maximum number of connections that have not sent a hello. At the limit, the oldest is closed. A real peer sends
+its hello immediately.
+"""
 BACKLOG = 64
 READ_BYTES = 16 << 10
-"""Most bytes of control read at once: several frames, as a rule, for each holds votes or heartbeats. No more than
-a record of TLS: longer reads wait for threads that decrypt blocks."""
+"""The maximum size of one read from a control connection, which usually covers several small frames.
+
+It does not exceed one TLS record, because longer reads wait for the threads that decrypt blocks.
+"""
 ACCEPT_PAUSE_S = 1.0
 """Pause after a failed accept (no file descriptor is free)."""
 
 
-# Cuts frames out of the bytes of a control connection, which come in pieces of any length.
-#
-# Invariants: a frame's length is judged before more of it is kept; payloads are views into what was received, which
-# nobody changes. Must not know: sockets, what messages mean.
+# Splits the byte stream of a control connection into frames. Each frame's length is checked before its body is
+# buffered. Payloads are views into the received bytes, which are never modified.
 
 
 class Frames:
@@ -51,12 +56,12 @@ class Frames:
         self._bytes_max = bytes_max
         self._pieces: list[bytes] = []
         self._missing = wire.PREFIX_BYTES
-        """Bytes without which no frame is whole."""
+        """The number of bytes still needed to complete the next prefix or frame."""
         self._prefix: wire.Prefix | None = None
-        """That of the frame which `_pieces` begin."""
+        """The prefix of the incomplete frame in `_pieces`."""
 
     def cut(self, data: bytes) -> Iterator[tuple[bytes, memoryview]]:
-        """Header and payload of each frame that is whole now. Raises `BadFrame`."""
+        """Add received bytes, and yield the header and payload of each complete frame. Raises `BadFrame`."""
         self._pieces.append(data)
         self._missing -= len(data)
         if self._missing > 0:
@@ -84,13 +89,13 @@ class Frames:
 
 
 class ConnectionObserver(Protocol):
-    """The transport, which is told of the control connections of peers."""
+    """Receives notice when a peer's control connection opens or closes."""
 
     def control_connection(self, node: NodeId, *, incarnation: int, opened: bool) -> None: ...
 
 
 class FrameListener:
-    """Used on the event loop's thread only. `receiver` is set before the first peer connects."""
+    """The listening socket. Use it only on the event loop's thread, and set `receiver` before a peer connects."""
 
     def __init__(
         self,
@@ -104,7 +109,7 @@ class FrameListener:
         post: Post | None = None,
     ) -> None:
         self.post = post
-        """For threads that read bulk; None: the event loop's own."""
+        """Schedules the callbacks of bulk reader threads. None selects the event loop's `call_soon_threadsafe`."""
         self.node = node
         self.introductions = introductions
         self.incoming = incoming
@@ -112,16 +117,16 @@ class FrameListener:
         self.dropped = dropped
         self.security = security
         self._securing: dict[asyncio.Task[None], None] = {}
-        """Connections whose two ends do not trust each other yet. Oldest first."""
+        """The connections whose security handshake is in progress, oldest first."""
         self.receiver: Receiver | None = None
         self._socket: socket.socket | None = None
         self._unknown: dict[InboundConnection, None] = {}
-        """Oldest first."""
+        """The connections that have not sent a hello yet, oldest first."""
         self._peers: dict[tuple[NodeId, Channel], InboundConnection] = {}
         self._handle: asyncio.TimerHandle | None = None
 
     def listen(self, address: str) -> int:
-        """Take connections at host:port; returns the port. Raises `OSError`."""
+        """Listen on host:port and return the bound port. Raises `OSError`."""
         self._socket = listening(places(address)[0], BACKLOG)
         self._start()
         return int(self._socket.getsockname()[1])
@@ -171,14 +176,14 @@ class FrameListener:
         try:
             async with asyncio.timeout(self.options.introduce_ms / 1000):
                 secured = await self.security.accepted(taken)
-        except OSError:  # a time-out, too
+        except OSError:  # This includes timeouts.
             self.dropped["connection_not_secured"] += 1
             RESERVE.refill()
             return
         self._unknown[InboundConnection(self, secured)] = None
 
     def identified(self, hello: wire.PeerHello, connection: InboundConnection) -> None:
-        """The connection belongs to that peer. An earlier one of the same channel is closed."""
+        """Assign a connection to the peer in `hello`, and close that peer's earlier connection on the same channel."""
         self._unknown.pop(connection, None)
         earlier = self._peers.get((hello.origin.node, hello.channel))
         if earlier is not None:
@@ -198,7 +203,7 @@ class FrameListener:
 
 
 class InboundConnection:
-    """One received connection."""
+    """One accepted connection."""
 
     def __init__(self, listener: FrameListener, connection: socket.socket) -> None:
         self._listener = listener
@@ -206,15 +211,15 @@ class InboundConnection:
         self._loop = asyncio.get_running_loop()
         self._hello: wire.PeerHello | None = None
         self._begun = b""
-        """What has come of its hello."""
+        """The bytes of the hello received so far."""
         self._frames = Frames(bytes_max=listener.options.message_bytes_max)
         self._reading = False
         self._closed = False
         self._quiet_looks = 0
         self._bulk: FrameReader | None = None
-        """The thread that reads the connection, if it is for bulk."""
+        """The reader thread of a bulk connection."""
         self._pending: Callable[[], int] = getattr(connection, "pending", lambda: 0)
-        """Bytes that a secured connection has decrypted, of which the event loop does not hear."""
+        """Returns the number of decrypted bytes buffered in a secured socket. They do not wake the event loop."""
         self._timer = self._loop.call_later(listener.options.introduce_ms / 1000, self._watch)
         self._read(True)
 
@@ -253,7 +258,7 @@ class InboundConnection:
             self._readable()
 
     def _watch(self) -> None:
-        """Close the connection if the peer has been silent for too long, otherwise send it a sign of life."""
+        """Close the connection if the peer has been silent for too long. Otherwise send a keepalive."""
         options = self._listener.options
         late = self._hello is None
         self._quiet_looks += 1
@@ -269,7 +274,7 @@ class InboundConnection:
             sent = self._socket.send(data, socket.MSG_DONTWAIT)
         except OSError:
             sent = 0
-        if sent < len(data):  # The peer reads nothing, or is gone.
+        if sent < len(data):  # The peer has stopped reading or disconnected.
             self.close()
 
     def _refuse(self, problem: str) -> None:
@@ -336,7 +341,7 @@ class InboundConnection:
                 post=listener.post,
             )
 
-    # --- bulk, which a thread reads ---------------------------------------------------------------------------------
+    # --- callbacks from the bulk reader thread ----------------------------------------------------------------------
 
     def _note_sign_of_life(self) -> None:
         self._quiet_looks = 0
@@ -368,7 +373,7 @@ class InboundConnection:
     # --- control ----------------------------------------------------------------------------------------------------
 
     def _take(self, origin: wire.Origin, data: bytes) -> None:
-        """All frames that are whole now are delivered together."""
+        """Decode all frames that `data` completes, and deliver their messages together."""
         if not self._same_folder(origin):
             return
         sound: list[Envelope] = []
@@ -383,7 +388,8 @@ class InboundConnection:
     def _same_folder(self, origin: wire.Origin) -> bool:
         if self._listener.introductions.known(origin.node) == origin.node_uuid:
             return True
-        self._listener.dropped["frame_of_stranger"] += 1  # Another folder has taken the node's place meanwhile.
+        # The node's data directory has been replaced since the connection opened.
+        self._listener.dropped["frame_of_stranger"] += 1
         self.close()
         return False
 

@@ -1,10 +1,10 @@
-"""Threads that send and receive the frames of a bulk connection between nodes, so that the event loop never copies
-blocks.
+"""Send and receive bulk frames on threads, so that the event loop never copies large payloads.
 
-Owns one thread for each connection: `FrameSender` writes payloads without copying them, `FrameReader` receives each
-frame into new memory, checks it and passes it to the loop. Invariants: the interpreter lock is released while whole
-blocks are copied; at most AHEAD frames are between a thread and the loop; the thread closes the connection when it is
-done with it. Must not know: what messages mean, who the peer is.
+Each end of a bulk connection has one thread. `FrameSender` writes payloads without copying them. `FrameReader` receives
+each frame into new memory, checks it and passes it to the event loop.
+
+The threads release the GIL while the kernel copies data. At most `AHEAD` frames wait between a thread and the loop.
+Each thread closes its own connection when it exits.
 """
 
 from __future__ import annotations
@@ -27,12 +27,16 @@ from paramserver.consensus.transport.sockets import wire
 
 AHEAD = 3
 QUEUED = 2
-"""Frames that wait while one is sent."""
+"""The number of frames that may wait while another frame is being sent."""
 PIECES_MAX = 64
 
 
 class FrameSender:
-    """`room` is called on the loop after `full` said yes, `broken` once when nothing more can be sent."""
+    """Writes frames on its own thread.
+
+    Both callbacks run on the event loop. `room` is called when space frees up after `full` returned True. `broken` is
+    called once when sending fails.
+    """
 
     def __init__(self, connection: socket.socket, *, room: Callable[[], None], broken: Callable[[], None]) -> None:
         connection.setblocking(True)
@@ -40,7 +44,7 @@ class FrameSender:
         self._post = asyncio.get_running_loop().call_soon_threadsafe
         self._room = room
         self._asked = False
-        """Whether the loop waits for room: otherwise it is left alone."""
+        """Whether the event loop is waiting for room. The thread wakes the loop only in that case."""
         self._broken = broken
         self._frames: queue.SimpleQueue[list[memoryview] | None] = queue.SimpleQueue()
         threading.Thread(target=self._run, name="bulk sender", daemon=True).start()
@@ -49,8 +53,9 @@ class FrameSender:
         self._frames.put(parts)
 
     def full(self) -> bool:
-        """Whether QUEUED frames wait to be sent. `room` is called once there are fewer."""
-        self._asked = True  # first, so that the thread, which looks after it took a frame, misses no question
+        """Return whether `QUEUED` frames are waiting. If so, `room` is called when there are fewer."""
+        # Set the flag before checking the size, so that a thread that takes a frame in between still wakes the loop.
+        self._asked = True
         self._asked = self._frames.qsize() >= QUEUED
         return self._asked
 
@@ -68,8 +73,8 @@ class FrameSender:
                 del parts
         except OSError:
             _tell(self._post, self._broken)
-            # The loop watches this descriptor until it calls `close`. If it were closed before, its number could
-            # already belong to another connection.
+            # The loop watches this descriptor until it calls `close`. Closing it earlier could let another connection
+            # reuse its number.
             while self._frames.get() is not None:
                 pass
         self._connection.close()
@@ -77,13 +82,16 @@ class FrameSender:
 
 
 ALIGNMENT = 16
-"""Memory is given out at multiples of this. Sums and updates take half as long again over numbers that are not."""
+"""Payloads are aligned to this many bytes. Sums and updates take 50% longer on unaligned data."""
 
 
 class FrameReader:
-    """`received(envelopes, dropped)` is called on the loop for each frame, with the messages whose payloads are intact,
-    and the number of the others; `ended(error)` is called there once. `heard` is called on the thread whenever bytes
-    came."""
+    """Reads frames on its own thread.
+
+    For each frame, the event loop calls `received(envelopes, dropped)` with the intact messages and a count of the
+    corrupt ones. It calls `ended(error)` once when reading fails. The reader thread calls `heard` whenever bytes
+    arrive.
+    """
 
     def __init__(
         self,
@@ -99,7 +107,7 @@ class FrameReader:
         post: Post | None = None,
     ) -> None:
         connection.setblocking(True)
-        # With this limit a call returns what has come of a block, so that a slow link does not count as silent.
+        # The timeout makes a read return partial data, so that a slow link is not mistaken for a silent one.
         limit = struct.pack("@ll", look_ms // 1000, look_ms % 1000 * 1000)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
         self._connection = connection
@@ -149,10 +157,13 @@ class FrameReader:
             self._received(envelopes, dropped)
 
     def _exactly(self, length: int, *, aligned: int = 0) -> memoryview:
-        """The next bytes. The one at `aligned` lies where numbers are read fastest. Raises `ConnectionError` at the end
-        of the connection."""
+        """Read `length` bytes into a buffer in which offset `aligned` is a multiple of `ALIGNMENT` in memory.
+
+        Raises `ConnectionError` if the connection closes.
+        """
         skipped = -aligned % ALIGNMENT
-        data = np.empty(skipped + length, np.uint8).data[skipped:]  # Unlike a bytearray it is not filled with zeros.
+        # Unlike a bytearray, this buffer is not zero-filled.
+        data = np.empty(skipped + length, np.uint8).data[skipped:]
         at = 0
         while at < length:
             try:
@@ -178,11 +189,11 @@ def _send(connection: socket.socket, parts: list[memoryview]) -> None:
 
 
 def _shut(connection: socket.socket) -> None:
-    """End a call in which the connection's thread waits. The thread closes the descriptor."""
+    """Interrupt a blocking call in the connection's thread, which then closes the descriptor."""
     with contextlib.suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
 
 
 def _tell(post: Post, letter: Callable[[], None]) -> None:
-    with contextlib.suppress(RuntimeError):  # The loop has ended.
+    with contextlib.suppress(RuntimeError):  # The event loop is closed.
         post(letter)

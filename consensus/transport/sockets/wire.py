@@ -1,8 +1,9 @@
-"""The bytes of a connection between nodes (docs/formats.md).
+"""Define the bytes on a connection between nodes (docs/formats.md).
 
-Owns three formats: the hello that opens a connection, the verdict that answers it, and frames. Invariants: everything
-has a fixed size, or a length in a prefix of fixed size, so that no memory is allocated before the length was checked;
-each has a CRC of its own, and payloads have theirs in the frame's header. Must not know: sockets, what a header means.
+A connection opens with a hello, which the other end accepts or rejects with a verdict. Frames follow.
+
+Every item has a fixed size or a fixed-size length prefix, so lengths are checked before memory is allocated. Every item
+has its own CRC, and a frame's header holds the CRCs of its payloads.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ PREFIX_BYTES = _PREFIX.size + _CRC.size
 REFUSAL_BYTES_MAX = 1000
 FRAME, BEAT = 1, 2
 JOIN_BYTES = 16 << 10
-"""Shorter payloads are copied together, because that costs less than a separate buffer in the system call."""
+"""Payloads below this size are copied into one buffer, which is cheaper than passing separate buffers to the kernel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +45,7 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class PeerHello:
-    """The first message on a connection: who opens it, for which channel, and which node it expects at the other
-    end."""
+    """The first message on a connection. It names the sender, the channel and the expected receiver."""
 
     channel: Channel
     origin: Origin
@@ -55,8 +55,7 @@ class PeerHello:
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """The first bytes of a frame, with the lengths of the rest. `header_crc` covers the prefix before it, and the
-    header."""
+    """The fixed-size start of a frame. `header_crc` covers the preceding prefix bytes and the header."""
 
     kind: int
     header_bytes: int
@@ -90,7 +89,7 @@ def encode_hello(hello: PeerHello) -> bytes:
 
 
 def decode_hello(data: bytes) -> PeerHello:
-    """Raises `BadFrame`, which names the field and what was expected."""
+    """Decode a hello. Raises `BadFrame`, which names the field and the expected value."""
     magic, version, channel, cluster, node, uuid, incarnation, to_node, to_uuid = _HELLO.unpack_from(data)
     if magic != _HELLO_MAGIC:
         raise BadFrame(f"hello: begins with {magic.hex()}, expected {_HELLO_MAGIC.hex()}: not a node of this build")
@@ -106,14 +105,14 @@ def decode_hello(data: bytes) -> PeerHello:
 
 
 def encode_verdict(refusal: str) -> bytes:
-    """The answer to a hello. An empty `refusal` accepts the connection."""
+    """Encode the response to a hello. An empty `refusal` accepts the connection."""
     text = refusal.encode()[:REFUSAL_BYTES_MAX]
     head = _VERDICT.pack(_VERDICT_MAGIC, VERSION, not text, 0, len(text), 0)
     return head + _CRC.pack(crc32c(text, crc32c(head))) + text
 
 
 def verdict_text_bytes(head: bytes) -> int:
-    """The length of the text after a verdict's head. Raises `BadFrame`."""
+    """Return the length of the text that follows a verdict's fixed-size part. Raises `BadFrame`."""
     magic, version, _, _, length, _ = _VERDICT.unpack_from(head)
     if magic != _VERDICT_MAGIC or version != VERSION:
         raise BadFrame(f"verdict: begins with {head[:6].hex()}: that is no port of nodes, of version {VERSION}")
@@ -123,7 +122,7 @@ def verdict_text_bytes(head: bytes) -> int:
 
 
 def decode_verdict(head: bytes, text: bytes) -> str:
-    """Why the other end refuses, or an empty string. Raises `BadFrame`."""
+    """Return the reason for the rejection, or an empty string if the hello was accepted. Raises `BadFrame`."""
     accepted = _VERDICT.unpack_from(head)[2]
     if _CRC.unpack_from(head, _VERDICT.size)[0] != crc32c(text, crc32c(head[: _VERDICT.size])):
         raise BadFrame("verdict: its CRC does not match")
@@ -139,12 +138,12 @@ def _head(kind: int, header: bytes, payload_bytes: int) -> bytes:
 
 
 def beat() -> bytes:
-    """A frame without content, as a sign of life."""
+    """Return an empty keepalive frame."""
     return _head(BEAT, b"", 0)
 
 
 def frame_parts(header: bytes, payloads: Sequence[Payload]) -> list[memoryview]:
-    """The buffers of a frame, for one gathered write. Large payloads are not copied."""
+    """Return the buffers of a frame for one scatter-gather write. Large payloads are not copied."""
     parts: list[memoryview] = []
     small: list[Payload] = [_head(FRAME, header, sum(map(size_of, payloads)))]
     for payload in payloads:
@@ -161,7 +160,7 @@ def frame_parts(header: bytes, payloads: Sequence[Payload]) -> list[memoryview]:
 
 
 def decode_prefix(data: bytes, *, bytes_max: int) -> Prefix:
-    """Raises `BadFrame`."""
+    """Decode and validate the prefix of a frame. Raises `BadFrame`."""
     magic, kind, reserved, header_bytes, payload_bytes = _PREFIX.unpack_from(data)
     if magic != _FRAME_MAGIC or reserved:
         raise BadFrame(f"frame: begins with {data[:4].hex()}, expected {_FRAME_MAGIC.hex()}, a kind and 0")
