@@ -25,7 +25,7 @@ class PeerServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Introduce(self, request, context):
-        """First contact of two nodes: identity, and where the answering one takes frames.
+        """The handshake between two nodes. They exchange identities, and the responder reports its port for frames.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

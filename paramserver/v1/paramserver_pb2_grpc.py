@@ -6,7 +6,8 @@ from paramserver.v1 import paramserver_pb2 as paramserver_dot_v1_dot_paramserver
 
 
 class CatalogueStub(object):
-    """---- group 0: what must be agreed on besides weights. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """The cluster's metadata, which the metadata group (group 0) stores. Its leader serves these calls, and other nodes
+    respond with NOT_LEADER and a hint.
     """
 
     def __init__(self, channel):
@@ -113,11 +114,12 @@ class CatalogueStub(object):
 
 
 class CatalogueServicer(object):
-    """---- group 0: what must be agreed on besides weights. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """The cluster's metadata, which the metadata group (group 0) stores. Its leader serves these calls, and other nodes
+    respond with NOT_LEADER and a hint.
     """
 
     def DescribeCluster(self, request, context):
-        """any node
+        """Served by any node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -130,7 +132,7 @@ class CatalogueServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CreateModel(self, request, context):
-        """idempotent; complete when all groups have it
+        """Idempotent. Returns when all groups have the model.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -173,7 +175,7 @@ class CatalogueServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PinModel(self, request, context):
-        """every data group keeps that version when it returns
+        """Returns when every data group retains the requested version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -186,21 +188,21 @@ class CatalogueServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteModel(self, request, context):
-        """every data group has let go of it when it returns
+        """Returns when every data group has deleted the model.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LoadModel(self, request, context):
-        """all groups have it, and await its values; OpenModel gives it its name
+        """Creates an unnamed model in all groups to receive a checkpoint. OpenModel gives it its name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Publish(self, request, context):
-        """readers see the version, whole, before it returns
+        """Makes a version visible to readers atomically before it returns.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -219,7 +221,7 @@ class CatalogueServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Ready(self, request, context):
-        """until there is a roster, or for `wait_ms`; said again until it is answered
+        """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats it until it gets one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -232,7 +234,7 @@ class CatalogueServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetLearningRate(self, request, context):
-        """in force in every data group when it returns
+        """Returns when the change is in effect in every data group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -344,7 +346,8 @@ def add_CatalogueServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Catalogue(object):
-    """---- group 0: what must be agreed on besides weights. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """The cluster's metadata, which the metadata group (group 0) stores. Its leader serves these calls, and other nodes
+    respond with NOT_LEADER and a hint.
     """
 
     @staticmethod
@@ -749,8 +752,9 @@ class DataServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Gather(self, request, context):
-        """Small values of ranks, kept by the group that holds the model's first block. All three are served by its leader.
-        until every rank has a value, or for `wait_ms`
+        """The next three calls handle small per-rank values. The leader of the group with the model's first block serves
+        them.
+        Waits up to `wait_ms` for a value from every rank.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -771,7 +775,7 @@ class DataServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Lookup(self, request, context):
-        """rows of tables, at any replica
+        """Reads rows of embedding tables, at any replica.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -976,7 +980,7 @@ class Data(object):
 
 
 class LocksStub(object):
-    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """Locks and barriers. Group 0's leader serves these calls, and other nodes respond with NOT_LEADER and a hint.
     """
 
     def __init__(self, channel):
@@ -1013,7 +1017,7 @@ class LocksStub(object):
 
 
 class LocksServicer(object):
-    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """Locks and barriers. Group 0's leader serves these calls, and other nodes respond with NOT_LEADER and a hint.
     """
 
     def Acquire(self, request, context):
@@ -1086,7 +1090,7 @@ def add_LocksServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Locks(object):
-    """Locks and barriers. Served by group 0's leader; others answer NOT_LEADER with a hint.
+    """Locks and barriers. Group 0's leader serves these calls, and other nodes respond with NOT_LEADER and a hint.
     """
 
     @staticmethod
@@ -1195,7 +1199,7 @@ class WatchServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Announcements(self, request, context):
-        """One light stream a worker and node: who leads what.
+        """Announces the leader of each group. A worker keeps one lightweight stream to each node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1282,42 +1286,42 @@ class AdminServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Status(self, request, context):
-        """any node, of itself
+        """Any node reports its own status.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Members(self, request, context):
-        """group 0's leader; others answer NOT_LEADER with a hint
+        """Served by group 0's leader. Other nodes respond with NOT_LEADER and a hint.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reshape(self, request, context):
-        """group 0's leader: change nodes, members of groups, leaders
+        """Changes nodes, group members or leaders. Served by group 0's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Tokens(self, request, context):
-        """group 0's leader: who may call what
+        """Manages access tokens. Served by group 0's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Backup(self, request, context):
-        """group 0's leader: what no other call tells of a cluster
+        """Returns the cluster state that no other call exposes. Served by group 0's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """group 0's leader: the same, into a cluster that has none of it
+        """Restores the result of Backup into a cluster that lacks it. Served by group 0's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1470,7 +1474,7 @@ class Admin(object):
 
 
 class InternalStub(object):
-    """Between servers: group 0's leader drives data groups by idempotent commands and nodes by orders.
+    """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes.
     """
 
     def __init__(self, channel):
@@ -1492,7 +1496,7 @@ class InternalStub(object):
 
 
 class InternalServicer(object):
-    """Between servers: group 0's leader drives data groups by idempotent commands and nodes by orders.
+    """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes.
     """
 
     def Execute(self, request, context):
@@ -1528,7 +1532,7 @@ def add_InternalServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Internal(object):
-    """Between servers: group 0's leader drives data groups by idempotent commands and nodes by orders.
+    """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes.
     """
 
     @staticmethod
