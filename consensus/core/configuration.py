@@ -28,7 +28,7 @@ def problem_of(configuration: Configuration) -> str:
         return f"it has more than {MEMBERS_MAX} members"
     for part in ((*voters, *learners), (*outgoing, *learners)):
         if len(set(part)) != len(part):
-            return f"a replica stands in it twice: {part}"
+            return f"it lists a replica twice: {part}"
     members = members_of(configuration)
     if any(not 0 < member < 2**63 for member in members):
         return f"replica ids are positive: {sorted(members)}"
@@ -36,10 +36,10 @@ def problem_of(configuration: Configuration) -> str:
         return f"next_replica {configuration.next_replica} is not above its members {sorted(members)}"
     homes = [home.replica for home in configuration.homes]
     if len(set(homes)) != len(homes) or not set(homes) <= members:
-        return f"homes {homes} are not those of members {sorted(members)}"
+        return f"homes {homes} do not match the members {sorted(members)}"
     for home in configuration.homes:
         if not 0 < home.node < 2**16 or len(home.uuid) not in (0, UUID_BYTES):
-            return f"replica {home.replica} lives nowhere: {home}"
+            return f"replica {home.replica} has an invalid node ID or UUID: {home}"
         if len(home.address.encode()) > ADDRESS_BYTES_MAX:
             return f"the address of replica {home.replica} is longer than {ADDRESS_BYTES_MAX} bytes"
     return ""

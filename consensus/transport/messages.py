@@ -161,12 +161,12 @@ def _encode_rare(out: pb.Envelope, message: TransportMessage) -> None:
         case Report():
             out.report.CopyFrom(pb.Report(content=_note(message.content)))
         case _:
-            raise InvariantViolated(f"{type(message).__name__} never travels")
+            raise InvariantViolated(f"{type(message).__name__} is a local message and cannot be sent")
 
 
 def _note(note: bytes) -> bytes:
     if len(note) > NOTE_BYTES_MAX:
-        raise InvariantViolated(f"a note or report of {len(note)} bytes; at most {NOTE_BYTES_MAX} travel")
+        raise InvariantViolated(f"a note or report of {len(note)} bytes; the limit is {NOTE_BYTES_MAX}")
     return note
 
 
@@ -197,7 +197,7 @@ def _encode_node_heartbeat(message: NodeHeartbeat) -> pb.NodeHeartbeat:
     for envelope in message.rows:
         beat = envelope.message
         if not isinstance(beat, Heartbeat):
-            raise InvariantViolated(f"{type(beat).__name__} is no row of a heartbeat between nodes")
+            raise InvariantViolated(f"{type(beat).__name__} cannot be a row of a NodeHeartbeat")
         out.rows.add(
             group=envelope.group,
             from_replica=beat.sender,
@@ -215,7 +215,7 @@ def _encode_node_heartbeat_answer(message: NodeHeartbeatAnswer) -> pb.NodeHeartb
     for envelope in message.rows:
         answer = envelope.message
         if not isinstance(answer, HeartbeatResponse):
-            raise InvariantViolated(f"{type(answer).__name__} is no row of an answer between nodes")
+            raise InvariantViolated(f"{type(answer).__name__} cannot be a row of a NodeHeartbeatAnswer")
         out.rows.add(
             group=envelope.group,
             from_replica=answer.sender,
@@ -410,7 +410,7 @@ def _decode_rare(body: str | None, envelope: pb.Envelope, incarnation: int) -> T
             _check_note("report", content)
             return Report(sender=sender, to=to, term=term, incarnation=incarnation, content=content)
         case _:
-            raise BadFrame("body: none that this build knows")
+            raise BadFrame("body: unknown message type")
 
 
 def _decode_heartbeat(row: pb.Envelope | pb.HeartbeatRow, beat: pb.Heartbeat, incarnation: int) -> Heartbeat:

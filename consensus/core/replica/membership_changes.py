@@ -68,17 +68,17 @@ def static_problem(current: Configuration, target: Configuration, change: Member
         return f"a group needs at least one voter; the change would remove {_names(current.voters)} and leave none"
     problem = problem_of(target)
     if problem:
-        return f"the group can't become this: {problem}"
+        return f"the new configuration is invalid: {problem}"
     strangers = sorted(members_of(target) - members_of(current))
     spent = [replica for replica in strangers if replica < next_replica_of(current)]
     if spent:
         return (
-            f"{_names(spent)} left the group or was passed over, and no id is used twice: a new replica needs one of "
+            f"{_names(spent)} was removed or skipped, and IDs are never reused; a new replica needs an ID of "
             f"at least {next_replica_of(current)}"
         )
     demoted = sorted(set(current.voters) & set(target.learners))
     if demoted:
-        return f"{_names(demoted)} votes, and a voter does not become a learner again: remove it and add a new replica"
+        return f"{_names(demoted)} is a voter and cannot become a learner again; remove it and add a new replica"
     unprepared = sorted(set(target.voters) - set(current.voters) - set(current.learners))
     if unprepared:
         return f"{_names(unprepared)} must be a learner that has caught up before it votes: add it as a learner first"
@@ -90,7 +90,7 @@ def _home_problem(current: Configuration, change: MembershipChange) -> str:
     for home in change.homes:
         before = known.get(home.replica)
         if before is not None and (before.node, before.uuid) != (home.node, home.uuid):
-            return f"replica {home.replica} lives on node {before.node}; replicas don't move, new ones are added"
+            return f"replica {home.replica} is on node {before.node} and cannot move; add a new replica instead"
     return ""
 
 

@@ -129,9 +129,9 @@ class Reconfiguration:
         if progress is None or not progress.round or not self._replication.reachable(learner):
             return f"learner {learner} has not answered for an election timeout: it can't be promoted"
         if progress.forgetful:
-            return f"learner {learner} may have forgotten what it acknowledged, and is being filled: promote it later"
+            return f"learner {learner} may have lost acknowledged entries; promote it after it has resynchronized"
         if log.term(progress.match_index) is None:
-            return f"learner {learner} holds nothing up to {progress.match_index}, and waits for a snapshot"
+            return f"learner {learner} has the log only up to {progress.match_index}, and waits for a snapshot"
         behind, behind_max = log.bytes_above(progress.match_index), self._state.config.caught_up_bytes_max
         if behind > behind_max:
             return f"learner {learner} lacks {behind} bytes of the log; it may be promoted at {behind_max}"

@@ -117,7 +117,7 @@ class Transfer:
             return f"replica {to} {'is about to leave the group' if leaves else 'is a learner: it has no vote'}"
         progress = self._replication.progress.get(to)
         if progress is not None and progress.forgetful:
-            return f"replica {to} may have forgotten what it acknowledged, and does not vote until it is filled again"
+            return f"replica {to} may have lost acknowledged entries, and cannot vote until it has resynchronized"
         if self._disconnected(to):
             return f"replica {to} is not connected"
         if not self._replication.reachable(to):

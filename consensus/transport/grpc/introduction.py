@@ -247,7 +247,7 @@ class Introductions:
                 try:
                     await asyncio.to_thread(write)
                 except Exception as error:
-                    _log.error("cannot write down %s: %s", what, error)
+                    _log.error("cannot store %s: %s", what, error)
 
         task = asyncio.create_task(store(), name=f"storing {what}")
         self._storing.add(task)
@@ -424,7 +424,7 @@ class Introductions:
         elif len(response.node_uuid) != UUID_BYTES:
             refusal = f"node {node} answers with a uuid of {len(response.node_uuid)} bytes, expected {UUID_BYTES}"
         elif len(response.life) > LIFE_BYTES_MAX or response.incarnation >= NUMBER_MAX:
-            refusal = f"node {node} answers with a life that can't be"
+            refusal = f"node {node} responded with an invalid life or incarnation"
         elif response.accepted and not 1 <= response.peer_port <= PORT_MAX:
             refusal = f"node {node} answers with peer_port {response.peer_port}, expected 1 to {PORT_MAX}"
         else:

@@ -155,7 +155,7 @@ class FrameListener:
             return
         except OSError as error:
             self.dropped["connection_not_accepted"] += 1
-            _log.error("cannot take a connection of a node: %s", error)
+            _log.error("cannot accept a connection from a node: %s", error)
             loop = asyncio.get_running_loop()
             loop.remove_reader(self._socket.fileno())
             self._handle = loop.call_later(ACCEPT_PAUSE_S, self._start)

@@ -197,16 +197,16 @@ def test_one_at_a_time() -> None:
     ("wanted", "reason"),
     [
         (change(), "at least one voter; the change would remove replicas 1, 2, 3 and leave none"),
-        (change(1, 2, 2), "stands in it twice"),
-        (change(1, 2, 3, learners=(3,)), "stands in it twice"),
+        (change(1, 2, 2), "lists a replica twice"),
+        (change(1, 2, 3, learners=(3,)), "lists a replica twice"),
         (change(1, 2, 3, learners=(0,)), "positive"),
         (change(1, 2, 3, learners=tuple(range(100, 100 + MEMBERS_MAX))), f"more than {MEMBERS_MAX} members"),
         (change(1, 2, 3, 7), "replica 7 must be a learner that has caught up before it votes"),
-        (change(1, 2, learners=(3, 4)), "replica 3 votes, and a voter does not become a learner again"),
-        (change(1, 2, 3, learners=(5, 6)), "replicas 5, 6 left the group or was passed over"),
-        (change(1, 2, 3, learners=(4,), homes=(Home(9, 9),)), "homes [4, 9] are not those of members"),
-        (change(1, 2, 3, learners=(4,), homes=(Home(4, 9),)), "replica 4 lives on node 4"),
-        (change(1, 2, 3, learners=(4, 7), homes=(Home(7, 0),)), "lives nowhere"),
+        (change(1, 2, learners=(3, 4)), "replica 3 is a voter and cannot become a learner again"),
+        (change(1, 2, 3, learners=(5, 6)), "replicas 5, 6 was removed or skipped"),
+        (change(1, 2, 3, learners=(4,), homes=(Home(9, 9),)), "homes [4, 9] do not match the members"),
+        (change(1, 2, 3, learners=(4,), homes=(Home(4, 9),)), "replica 4 is on node 4"),
+        (change(1, 2, 3, learners=(4, 7), homes=(Home(7, 0),)), "invalid node ID or UUID"),
     ],
 )
 def test_changes_that_can_never_be_made(wanted: MembershipChange, reason: str) -> None:

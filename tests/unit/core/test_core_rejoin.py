@@ -254,7 +254,7 @@ def test_a_forgetful_learner_is_not_promoted() -> None:
         says(host, peer, 1, forgetful=False)
     says(host, 4, 1, forgetful=True)
     host.persist()
-    with pytest.raises(MembershipRefused, match="learner 4 may have forgotten"):
+    with pytest.raises(MembershipRefused, match="learner 4 may have lost"):
         host.core.propose_membership(MembershipChange((1, 2, 3, 4)))
 
 

@@ -56,7 +56,7 @@ def test_transfer_to_a_silent_replica_is_refused() -> None:
 def test_transfer_to_a_forgetful_replica_is_refused() -> None:
     host = leader(1)
     host.step(host.message(AppendResponse, sender=2, rejected=False, match_index=0, forgetful=True))
-    with pytest.raises(TransferRefused, match="may have forgotten"):
+    with pytest.raises(TransferRefused, match="may have lost"):
         host.core.transfer(2)
 
 
