@@ -3,9 +3,14 @@
 Start with `paramserver.connect()`, or with `paramserver.torch.DistributedOptimizer` in a PyTorch script.
 """
 
+import sys
 from importlib import import_module
 
-# As type checkers know it. To import it from `typing` would take longer than all else here.
+from paramserver._old_pickles import Finder as _Finder
+
+sys.meta_path.append(_Finder())
+
+# Type checkers recognize this name. Importing it from `typing` would take longer than the rest of this module.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
@@ -54,7 +59,7 @@ if TYPE_CHECKING:
     from paramserver.worker.types.table_spec import table
 
 _HOMES = {
-    # Empty: a module of that name.
+    # The module that defines each public name. An empty string means that the name is itself a submodule.
     "Client": "paramserver.worker",
     "Contributed": "paramserver.worker",
     "Codec": "paramserver.numerics.types",
@@ -165,7 +170,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> "Any":
-    # Looked up on first use: servers import this package too, and have no need of the worker.
+    # Names are imported on first use, because servers import this package too and do not need the worker.
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

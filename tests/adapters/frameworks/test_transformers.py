@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
 import runpy
 import signal
 import sys
@@ -296,3 +297,7 @@ def test_killed_workers_change_nothing_and_the_example_runs(tmp_path: Path) -> N
 
 if __name__ == "__main__":
     globals()[sys.argv[1]](Path(sys.argv[2]))
+
+
+def test_the_training_args_of_an_earlier_release_find_their_class():
+    assert pickle.loads(b"cparamserver.worker.transformers\nTrainingArguments\n.") is TrainingArguments

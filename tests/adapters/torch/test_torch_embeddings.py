@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 import itertools
+import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -402,3 +403,7 @@ def test_an_initialization_of_a_table_is_reported(client, bag):
         nn.init.normal_(parameter)
     with pytest.warns(UserWarning, match="table 'ids' was initialized, but it is only a placeholder"):
         distributed(client, sgd(net), net).close()
+
+
+def test_a_pickle_of_an_earlier_release_finds_the_class():
+    assert pickle.loads(b"cparamserver.worker.pytorch.embeddings\nEmbeddingBag\n.") is EmbeddingBag

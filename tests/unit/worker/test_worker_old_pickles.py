@@ -1,0 +1,50 @@
+"""Objects that an earlier release pickled still load, although their classes have moved to other modules."""
+
+import importlib.util
+import pickle
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver._old_pickles import MOVED
+
+FIXTURE = Path(__file__).parents[2] / "compat" / "objects-652e0370.pickle"
+OPTIMIZERS = ("sgd", "momentum", "adam", "adamw", "adagrad", "rmsprop", "ftrl")
+
+
+def values():
+    table = paramserver.table(4, paramserver.rowwise_adagrad(0.1), max_rows=100)
+    return {
+        "optimizers": [getattr(paramserver, name)(0.1) for name in OPTIMIZERS],
+        "modes": [paramserver.bsp(), paramserver.asp(), paramserver.ssp(2), paramserver.rounds()],
+        "consistency": [paramserver.bounded(5), paramserver.LINEARIZABLE],
+        "enums": [paramserver.Codec.BF16, paramserver.GradientCodec.INT8, paramserver.NonFinite.SKIP],
+        "tensor": paramserver.TensorSpec("w", (2, 3)),
+        "table": table,
+        "pushed": paramserver.Pushed(1, 2, 0, False),
+    }
+
+
+def test_values_equal_those_that_are_created_today():
+    loaded = pickle.loads(FIXTURE.read_bytes())
+    assert {name: loaded[name] for name in values()} == values()
+
+
+def test_a_spec_and_weights_can_be_used():
+    loaded = pickle.loads(FIXTURE.read_bytes())
+    spec = paramserver.Spec({"w": (2, 3)}, paramserver.adamw(0.01), ranks=2)
+    assert loaded["spec"] == spec
+    assert loaded["weights"].version == 4
+    np.testing.assert_array_equal(loaded["weights"]["w"], np.arange(6).reshape(2, 3))
+
+
+@pytest.mark.parametrize("home", sorted({home for homes in MOVED.values() for home in homes}))
+def test_each_new_module_exists(home):
+    assert importlib.util.find_spec(f"paramserver.{home}").origin is not None
+
+
+def test_other_missing_modules_stay_missing():
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("paramserver.worker.pytorch.missing")
