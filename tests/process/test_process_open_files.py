@@ -63,7 +63,8 @@ def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_traini
         for server in cluster.servers.values():
             text = server.log.read_text()
             assert "unused connections" in text
-            assert "Traceback" not in text
+            # gRPC may log a traceback of its own here, because it cannot decode the text of its error.
+            assert text.count("Traceback") == text.count("in grpc._cython.cygrpc._decode\n")
 
 
 def told(cluster: Cluster) -> dict[int, bool]:
