@@ -68,9 +68,13 @@ format: install ## Let ruff format and repair what it can
 	$(BIN)/ruff format .
 
 .PHONY: test
-test: ## Lint and all tests except adapters and long seed sweeps (about 20 minutes on two cores)
+test: ## Lint and the core tests, without the slow ones (about ten minutes on two cores)
 	@$(MAKE) --no-print-directory --silent --jobs=2 $(STAMP) $(PROTOC_STAMP)
 	@tools/test.sh
+
+.PHONY: test-slow
+test-slow: $(STAMP) ## The core tests that take over ten seconds each: long fault scenarios, benchmarks, mutations
+	@tools/test.sh slow
 
 .PHONY: test-long
 test-long: $(STAMP) ## The long seed sweeps of the simulator, which make test leaves out (up to 20 minutes on two cores)

@@ -49,6 +49,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: a long seed sweep, which make test-long runs and make test leaves out")
+    config.addinivalue_line("markers", "slow: takes over ten seconds; make test-slow and CI run it, make test does not")
     heed_interrupts()
     gc.set_threshold(20_000)
     patch = pytest.MonkeyPatch()

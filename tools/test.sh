@@ -1,39 +1,38 @@
 #!/usr/bin/env bash
-# Lint, then every test, in two parts beside each other. Files that start servers, kill them and mostly wait go three
-# at a time (a file's tests share their cluster); what they say comes at the end. Tests that compute go two at a time, at a
-# lower priority: they take the time that the others leave. Runs both parts whatever either says; nothing after lint fails.
-# Tests marked `long` are left to make test-long.
+# Runs lint and the core tests. With the argument `slow`, runs only the tests that are marked `slow`.
+#
+# The tests run in two concurrent parts. Tests that start servers mostly wait, so three files run at a time, and their
+# output is printed at the end. Tests that compute run two at a time, at a lower priority. A failure in one part does
+# not stop the other, but a lint failure stops both. Tests that are marked `long` are left to make test-long.
 set -u
 cd "$(dirname "$0")/.."
 
-waiting=(tests/whole tests/process)
-
-if [ "${1:-}" = waiting ]; then
-    # In this order: the longest are in tests/whole.
-    exec .venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder -m "not long" "${waiting[@]}"
-fi
+waiting=(tests/whole tests/process) # The longest tests are in tests/whole, so it comes first.
+marks="not slow and not long"
+if [ "${1:-}" = slow ]; then marks="slow and not long"; fi
 
 computing=()
-for folder in tests/*/; do
-    folder=${folder%/}
-    # tests/adapters has targets of its own: make test-engines, test-frameworks, test-gpu, test-jax, test-torch.
+for directory in tests/*/; do
+    directory=${directory%/}
+    # tests/adapters has targets of its own, such as make test-torch.
     case " ${waiting[*]} tests/adapters tests/__pycache__ " in
-        *" $folder "*) ;;
-        *) computing+=("$folder") ;;
+        *" $directory "*) ;;
+        *) computing+=("$directory") ;;
     esac
 done
 
-said=$(mktemp)
-# A session of its own: one signal ends all of it, however this script is ended.
-setsid tools/test.sh waiting >"$said" 2>&1 </dev/null &
+output=$(mktemp)
+# In a session of its own, one signal ends all of its processes, however this script ends.
+setsid .venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder -m "$marks" "${waiting[@]}" \
+    >"$output" 2>&1 </dev/null &
 job=$!
-trap 'kill -TERM -- "-$job" 2>/dev/null; rm -f "$said"' EXIT
+trap 'kill -TERM -- "-$job" 2>/dev/null; rm -f "$output"' EXIT
 
-make --no-print-directory lint || exit 1
+if [ "${1:-}" != slow ]; then make --no-print-directory lint || exit 1; fi
 status=0
-nice -n 5 .venv/bin/python -m pytest -n 2 --dist worksteal -m "not long" "${computing[@]}" || status=1
-echo "now what ${waiting[*]} say, when they have ended"
+nice -n 5 .venv/bin/python -m pytest -n 2 --dist worksteal -m "$marks" "${computing[@]}" || status=1
+echo "waiting for ${waiting[*]}"
 wait "$job" || status=1
-cat "$said"
+cat "$output"
 if [ "$status" -ne 0 ]; then echo "tests failed: see the summaries above"; fi
 exit "$status"

@@ -93,6 +93,7 @@ def test_a_name_that_is_none_is_refused(channel: grpc.Channel, name: bytes) -> N
     assert (found.reason, found.field) == (Reason.INVALID, "paramserver-cluster-bin")
 
 
+@pytest.mark.slow
 def test_a_client_notices_that_its_cluster_was_begun_anew() -> None:
     """The same member, address and token: the id is the same, and nothing else is."""
     with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=20) as old:

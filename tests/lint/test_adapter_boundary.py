@@ -1,6 +1,7 @@
 """The adapters use the public methods of `Model` and the step interface, but no private member of either."""
 
 import ast
+from functools import cache
 from pathlib import Path
 
 WORKER = Path(__file__).resolve().parents[2] / "worker"
@@ -9,6 +10,7 @@ PACKAGES = ("adapters", "local_steps")
 MODEL = ("model.py", "model_gather.py", "model_handle.py", "model_pull.py", "model_rounds.py", "model_steps.py")
 
 
+@cache
 def private_members(source):
     nodes = list(ast.walk(ast.parse(source)))
     names = {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}

@@ -1,4 +1,4 @@
-"""The doors between the rooms are shut, and the front door opens no room of the server."""
+"""Each import contract, which `make lint` enforces, notices a wrong import. The client loads no server module."""
 
 import json
 import re
@@ -18,11 +18,6 @@ SERVER = ("paramserver.consensus", "paramserver.server", "paramserver.admin", "p
 
 def run(*command: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
-
-
-def test_contracts_hold() -> None:
-    done = run(str(BIN / "lint-imports"), "--no-cache")
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 # A wrong import for each contract: where it is written, and what is imported there.
@@ -96,7 +91,6 @@ def test_nothing_is_imported_twice() -> None:
     assert found == ""
 
 
-@pytest.mark.parametrize("optional", ["rich", "sklearn", "cupy", "torch", "jax", "psutil"])
-def test_extras_are_loaded_only_where_used(optional: str) -> None:
+def test_extras_are_loaded_only_where_used() -> None:
     statement = "import paramserver; paramserver.connect; paramserver.jax; import paramserver.cli"
-    assert optional not in loaded_by(statement)
+    assert loaded_by(statement) & {"rich", "sklearn", "cupy", "torch", "jax", "psutil"} == set()

@@ -135,6 +135,7 @@ def digests(out: str) -> dict[str, str]:
     return dict(re.findall(words, out, re.MULTILINE))
 
 
+@pytest.mark.slow
 def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster, tmp_path: Path) -> None:
     """It is started again by the launcher, and takes its rank back at once."""
     gate = StepGate(tmp_path)
@@ -167,6 +168,7 @@ def test_a_launched_worker_that_is_killed_changes_no_bit(cluster: Cluster, tmp_p
     assert len(set(digests(out).values())) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "words"),
     [
@@ -216,6 +218,7 @@ def listed_rounds(cluster: Cluster) -> str:
     return ran.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, tmp_path: Path) -> None:
     """E7 listed-rounds: from the list alone, without servers, with the same bits."""
@@ -249,6 +252,7 @@ def test_rounds_of_members_that_come_and_die_can_be_had_again(cluster: Cluster, 
     assert re.search(r"nothing to train: .* at round 5 of 5 .* paramserver model delete diloco-numpy", finished.stderr)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_rollouts_that_are_killed_and_added(cluster: Cluster, tmp_path: Path) -> None:
     """The second run goes on from the newest version, at once."""

@@ -25,6 +25,7 @@ def forks(monkeypatch: pytest.MonkeyPatch) -> Iterator[Forks]:
         yield forks
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forks")
 def test_each_fork_has_the_environment_output_and_exit_code_of_its_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -112,6 +112,7 @@ def push_to_first_group(cluster, client, name, rank, step):
     return list(blocks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(2)], ids=str)
 def test_every_push_counts_once_while_a_leader_and_a_worker_are_killed(cluster, client, mode, tmp_path):
     name, steps = f"counting {mode}", 60
@@ -259,6 +260,7 @@ def test_a_second_process_with_one_rank_is_rejected_or_fences_the_first(cluster,
     assert (counts(second.push_pull(one_more(0)).result()) == [3, 0, 0, 0]).all()
 
 
+@pytest.mark.slow
 def test_the_modes_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
     with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from paramserver.common.checksum import digest
 from paramserver.lab import records
 from paramserver.lab.chaos import reference
@@ -13,6 +15,7 @@ from tests.process.training import MODEL, PATIENT_S, RANKS, SEED, Training
 STEPS = 16
 
 
+@pytest.mark.slow
 def test_a_killed_leader_and_a_killed_worker_leave_the_bits_of_a_cnn_as_they_are(tmp_path: Path) -> None:
     """Batches, augmentation and convolutions are repeated exactly by the worker that comes back (S7 restarted-rank)."""
     with Cluster(folder=tmp_path, options=SMALL) as cluster:

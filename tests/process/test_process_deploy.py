@@ -119,6 +119,7 @@ def ended(child: Child, timeout_s: float = 90) -> None:
     assert child.code == 0, child.last_words()
 
 
+@pytest.mark.slow
 def test_compose(machines: Machines) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     names = [f"server-{node}" for node in NODES]
@@ -158,6 +159,7 @@ def variables(container: Mapping[str, Any], index: int) -> dict[str, str]:
     return {name: re.sub(r"\$\((\w+)\)", lambda other: found[other[1]], value) for name, value in found.items()}
 
 
+@pytest.mark.slow
 def test_kubernetes(machines: Machines) -> None:
     kinds = manifests()
     servers = kinds["StatefulSet"]["spec"]

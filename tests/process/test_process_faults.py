@@ -60,6 +60,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hears", [True, False], ids=["it hears the others", "the others hear it"])
 def test_a_leader_cut_off_one_way_is_replaced_and_serves_no_linearizable_read(cluster: Cluster, hears: bool) -> None:
     group = 1
@@ -187,6 +188,7 @@ def test_a_wall_clock_that_jumps_changes_nothing_but_timestamps(training: Cluste
         cluster.faults(node).heal()
 
 
+@pytest.mark.slow
 def test_an_interpreter_that_stalls_costs_at_most_one_election(training: Cluster) -> None:
     cluster = training
 

@@ -26,6 +26,7 @@ def large(monkeypatch):
     monkeypatch.setattr(blocks, "BATCH_BYTES", 1 << 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", SUFFIXES)
 def test_saving_and_loading_never_hold_the_weights(client, tmp_path, suffix, large, monkeypatch):
     random = np.random.default_rng(0)

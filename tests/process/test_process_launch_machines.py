@@ -102,6 +102,7 @@ def job(cluster, request):
     return "--servers", cluster.endpoints, "--rdzv-id", request.node.name, "--grace", 0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_host_that_loses_its_disk_is_rebuilt_and_the_result_is_the_same(machines):
     hosts, directory = machines.hosts(3), machines.directory
@@ -132,6 +133,7 @@ def test_a_host_that_loses_its_disk_is_rebuilt_and_the_result_is_the_same(machin
     assert all(final(3) in launcher.output for launcher in launchers)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_servers_outlive_the_last_save_when_every_process_is_signalled_and_the_job_resumes(machines):
     hosts, hold = machines.hosts(2), machines.directory / "hold-3"
@@ -159,6 +161,7 @@ def test_a_host_that_never_starts_is_named(machines):
     assert f"node rank 1 at {hosts.split(',')[1]}: its launcher has not started" in launcher.output
 
 
+@pytest.mark.slow
 def test_launchers_that_conflict_are_rejected_and_the_job_continues(machines, job):
     first = machines.launch(*job, "--nnodes", 3, "--node-rank", 0, "-n", 2, *WAITS)
     first.expect(r"\[1\] rank 1/6 1 0/3")
@@ -182,6 +185,7 @@ def test_launchers_that_conflict_are_rejected_and_the_job_continues(machines, jo
     assert "restart 1" not in first.output
 
 
+@pytest.mark.slow
 def test_the_watchdog_prints_the_stack_of_the_hung_rank_and_restarts_only_that_rank(machines, job):
     launcher = machines.launch(*job, "-n", 3, "--watchdog", 5, "--", sys.executable, "train.py", "hang", MODEL="hung")
     assert launcher.wait() == 0

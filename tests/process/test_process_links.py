@@ -9,6 +9,7 @@ from paramserver.lab.hosts import Hosts, unavailable
 pytestmark = pytest.mark.skipif(unavailable() is not None, reason=str(unavailable()))
 
 
+@pytest.mark.slow
 def test_a_stalled_worker_an_old_worker_and_lost_packets_leave_the_weights_exact():
     setting = Setting(workers=2, servers=1, model_mb=4, mbit=200)
     with (

@@ -135,6 +135,7 @@ def occupy_ports(directory: Path, stack: ExitStack) -> None:
             continue
 
 
+@pytest.mark.slow
 def test_a_job_resumes_after_sigkill_and_on_other_ports_and_its_model_can_be_saved(
     launch: Start, tmp_path: Path
 ) -> None:
@@ -158,6 +159,7 @@ def test_a_job_resumes_after_sigkill_and_on_other_ports_and_its_model_can_be_sav
     assert clean_stops(tmp_path / "run") == [2, 2, 2]
 
 
+@pytest.mark.slow
 def test_killed_servers_are_restarted_without_using_the_restarts_of_workers(launch: Start) -> None:
     job = launch("--max-restarts", "0", "--", *train("2", "wait"))
     servers = job.servers()

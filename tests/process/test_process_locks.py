@@ -287,6 +287,7 @@ def test_the_command_and_its_children_never_outlive_the_lock(cluster, client):
     cluster.wait_for(lambda: all(state_of(pid) == "Z" for pid in sleepers), "the commands' children to end")
 
 
+@pytest.mark.slow
 def test_tokens_rise_across_a_restore_and_a_command_is_stopped_without_servers(tmp_path):
     def token_of(cluster):
         with paramserver.connect(cluster.endpoints, timeout=100) as client, client.lock("kept") as lock:
@@ -311,6 +312,7 @@ def test_tokens_rise_across_a_restore_and_a_command_is_stopped_without_servers(t
         assert token_of(new) > after_backup
 
 
+@pytest.mark.slow
 def test_locks_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
     with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")

@@ -32,6 +32,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.slow
 def test_client_commands_work(tmp_path: Path) -> None:
     with Cluster(1, options=SMALL) as cluster:
         for words in (

@@ -57,6 +57,7 @@ def hosted(cluster: Cluster, node: int) -> set[int]:
     return {group.group for group in answer.groups}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_dead_node_whose_disk_is_gone_is_replaced_during_training(tmp_path: Path) -> None:
     with Cluster(folder=tmp_path, options=CALM) as cluster:
@@ -81,6 +82,7 @@ def test_dead_node_whose_disk_is_gone_is_replaced_during_training(tmp_path: Path
         cluster.await_leaders(GROUPS)  # the new replicas vote
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) -> None:
     with Cluster(folder=tmp_path, options=CALM) as cluster:
@@ -105,6 +107,7 @@ def test_node_of_leaders_is_drained_and_removed_during_training(tmp_path: Path) 
         training.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_leadership_moves_by_command_and_before_a_stop_during_training(tmp_path: Path) -> None:
     with Cluster(folder=tmp_path, options=CALM) as cluster:

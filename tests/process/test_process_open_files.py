@@ -6,6 +6,7 @@ import resource
 import socket
 
 import numpy as np
+import pytest
 
 import paramserver
 from paramserver.admin import status
@@ -20,6 +21,7 @@ ELEMENTS = 50_000
 STEPS = 60
 
 
+@pytest.mark.slow
 def test_connections_that_take_every_descriptor_end_no_server_and_stop_no_training() -> None:
     gradient = {"w": np.ones(ELEMENTS, np.float32)}
     with (

@@ -132,6 +132,7 @@ def assert_rounds_fall_back(client, name):
         assert (done.round, done.excluded, done.weights["w"].tolist()) == (1, True, [0, 0])
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
     with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:

@@ -57,6 +57,7 @@ def other(request: pytest.FixtureRequest) -> dict[str, str]:
     return {"PARAMSERVER_PROTOCOL": "raft"} if request.param == "raft" else request.getfixturevalue("release")
 
 
+@pytest.mark.slow
 def test_a_paxos_cluster_survives_its_leader_whose_directory_only_paxos_opens(
     cluster: Cluster, release: dict[str, str]
 ) -> None:

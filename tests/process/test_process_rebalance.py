@@ -26,6 +26,7 @@ def members(cluster):
     return Admin(cluster.running_endpoints.split(","), timeout_s=PATIENT_S).members()
 
 
+@pytest.mark.slow
 def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path):
     zones = dict(enumerate("aabcc", 1))
     with Cluster(5, folder=tmp_path, options=replace(CALM, zones=zones, flags=(*CALM.flags, "--groups=3"))) as cluster:
@@ -49,6 +50,7 @@ def peak_bytes(pid):
     return 1024 * int(next(line for line in lines if line.startswith("VmHWM")).split()[1])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_forks")
 def test_memory_is_estimated_checked_and_returned(tmp_path):
     ones = {"w": np.ones(12_000_000, np.float32)}
@@ -81,6 +83,7 @@ def start(cluster, node, *flags, environment=None):
     cluster.start_server(node, wait=False)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_forks")
 def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
     with Cluster(1, folder=tmp_path / "new", options=replace(CALM, flags=(*CALM.flags, "--grow-to=5"))) as cluster:
@@ -98,6 +101,7 @@ def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
         assert [cluster.status(node, timeout_s=PATIENT_S).cluster for node in (1, 2)] == [identity] * 2
 
 
+@pytest.mark.slow
 def test_a_server_of_the_previous_release_is_named(tmp_path):
     with tarfile.open(Path(__file__).parents[1] / "compat/release-652e0370.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")

@@ -155,6 +155,7 @@ def test_a_member_that_reaches_no_leader_is_not_waited_for(cluster: Cluster, mon
     assert np.array_equal(missed.weights["w"], zeros["w"] - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_who_comes_in_the_middle_of_a_round_soon_goes_in_step_with_the_others(cluster: Cluster) -> None:
     """Local steps may take much longer than the grace: who always begins half a round late never counts."""

@@ -147,6 +147,7 @@ def test_a_run_is_saved_loaded_and_deleted_under_one_name(client, tmp_path, suff
     assert not [one for one in client.models() if one.name.startswith(name)]
 
 
+@pytest.mark.slow
 def test_commands_show_a_run_as_one_model_but_not_similar_names(cluster, client, tmp_path):
     advance(fragments(client, "shown")[0])
     fragments(client, "rate", ("a", "a"))

@@ -35,6 +35,7 @@ ONES = {"w": np.ones(10, np.float32)}
 ZEROS = {"w": np.zeros(10, np.float32)}
 
 
+@pytest.mark.slow
 def test_one_identity_takes_its_share_and_another_trains_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     certificates.create(tmp_path, [HOST], days=2)
     shown = files(tmp_path, CLIENT)

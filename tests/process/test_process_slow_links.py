@@ -7,6 +7,7 @@ from pathlib import Path
 
 import grpc.aio
 import numpy as np
+import pytest
 
 import paramserver
 from paramserver.admin.status import UnreachableNode, leaders
@@ -32,6 +33,7 @@ class Detour(GrpcNetwork):
         return super()._channel(self._way[address])
 
 
+@pytest.mark.slow
 def test_a_client_far_away_trains_pulls_and_saves(tmp_path: Path) -> None:
     with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
         cluster.start()
@@ -52,6 +54,7 @@ def test_a_client_far_away_trains_pulls_and_saves(tmp_path: Path) -> None:
             links.close()
 
 
+@pytest.mark.slow
 def test_servers_far_from_each_other_elect_at_once(tmp_path: Path) -> None:
     """With times that fit the round trip (docs/operate/start.md) the two that are left do not split the votes."""
     times = ("--heartbeat-ms", "200", "--election-timeout-ms", "2000")

@@ -28,6 +28,7 @@ def result(client):
     return model.pull(version=STEPS).digest(), model.tables["ids"].lookup(KEYS, version=STEPS).tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_faults_and_the_number_of_groups_change_no_bit(tmp_path):
     alone = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "1"))
@@ -85,6 +86,7 @@ def test_faults_and_the_number_of_groups_change_no_bit(tmp_path):
                 assert not cluster.status(node, timeout_s=60).counters.get("digests_unequal")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_tables_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
     with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:

@@ -132,6 +132,7 @@ def test_pretrained_rows_survive_ftrl_a_schedule_and_a_pause(client, caplog):
     assert "has initial rows and expire_after_steps=2" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_tables_are_revised_once_all_servers_are_upgraded(tmp_path, caplog):
     with tarfile.open(RELEASE) as stored:

@@ -346,6 +346,7 @@ def test_a_stored_folder_with_tokens(folder: Path, tmp_path: Path) -> None:
         ports.close()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_a_server_that_is_cut_off_honours_tokens_for_a_while_only(folder: Path, tmp_path: Path) -> None:
     """Nobody could tell it that one was revoked."""

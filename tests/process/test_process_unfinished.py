@@ -41,6 +41,7 @@ def abandon(client: paramserver.Client, kind: str) -> None:
         client.model(kind).pull(NAMES[:3], min_version=COMPLETE + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_an_abandoned_model_is_saved_backed_up_and_resumed(tmp_path: Path) -> None:
     backup = str(tmp_path / "backup")

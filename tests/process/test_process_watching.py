@@ -188,6 +188,7 @@ def health(cluster: Cluster, *flags: str) -> tuple[int, str]:
     return done.returncode, done.stdout
 
 
+@pytest.mark.slow
 def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
     """The last test: it takes the cluster down."""
     code, said = health(cluster, "--wait", "60")

@@ -294,6 +294,7 @@ def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
     return cluster.wait_for(agreed, "equal digests on all replicas")
 
 
+@pytest.mark.slow
 def test_stopped_and_killed_servers_come_back_with_the_same_state(tmp_path: Path) -> None:
     with Cluster(3, folder=tmp_path, options=CALM) as cluster:
         caught_up(cluster)

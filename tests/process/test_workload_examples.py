@@ -45,6 +45,7 @@ def test_the_gallery_lists_every_example():
     assert set(gallery.BY_NAME) == {one.stem for one in EXAMPLES.glob("*.py")}
 
 
+@pytest.mark.slow
 def test_federated_clients_learn_all_digits(run):
     result, _ = run("federated", 4, "round 0/", "--rounds", "30", "--server", "adam")
     assert result["federated"] > 85
@@ -55,6 +56,7 @@ def test_the_ensemble_beats_its_members(run):
     assert min(result["voting"], result["weighted"], result["stacking"]) >= result["members"] > 85
 
 
+@pytest.mark.slow
 def test_maddpg_beats_a_random_policy(run, tmp_path):
     result, _ = run("maddpg", 2, "step 0/", "--steps", "500")
     assert result["return"] > result["random policy"] + 4

@@ -39,12 +39,14 @@ def test_a_wrong_follower_is_rebuilt_and_training_has_the_same_bits() -> None:
     ran(range(6), leads=False)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_wrong_leader_hands_over_and_is_rebuilt() -> None:
     counts = ran(range(6), leads=True)
     assert counts["rank: wrong values"] > 0, "until it is noticed wrong values are served: the alarm names them"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_connections_that_break_meanwhile_lose_notes_and_verdicts_and_nothing_else() -> None:
     pairs = ((1, 2), (2, 1), (2, 3), (3, 2), (1, 3), (3, 1))

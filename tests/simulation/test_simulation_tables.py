@@ -46,6 +46,7 @@ def test_a_snapshot_that_is_written_during_training_has_one_step() -> None:
     reach("snapshots of rows that changed meanwhile", 11)
 
 
+@pytest.mark.slow
 def test_a_replica_continues_from_a_snapshot() -> None:
     reach("snapshots restored with rows", 11)
 

@@ -13,6 +13,8 @@ from benchmarks.commits.report import MIB
 from benchmarks.peers import etcd as peer_etcd
 from paramserver.lab.cluster import wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def steady_leaders(monkeypatch: pytest.MonkeyPatch) -> None:

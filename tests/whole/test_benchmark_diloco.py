@@ -9,6 +9,8 @@ import pytest
 
 from benchmarks.diloco.__main__ import main
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.timeout(240)
 def test_leaders_are_killed_within_rounds(tmp_path: Path) -> None:

@@ -14,6 +14,8 @@ from benchmarks.pushpull.case import Case
 from benchmarks.pushpull.links import OursThroughLinks
 from benchmarks.pushpull.ours import OurOptions
 
+pytestmark = pytest.mark.slow
+
 
 def test_its_quick_slice_measures_ours_beside_one_replica_and_names_peers_that_are_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -6,6 +6,8 @@ import pytest
 
 from tests.mutations.servers import BROKEN, Broken, found, run
 
+pytestmark = pytest.mark.slow
+
 ATTEMPTS = 6
 """On a busy machine a fault may miss the moment in which the bug shows. The seed stays: others draw faults in which it
 never shows."""

@@ -75,6 +75,7 @@ def test_the_demo_passes(ran: Ran) -> None:
         assert internal not in ran.stderr, "a stranger reads this"
 
 
+@pytest.mark.slow
 def test_with_bf16_on_the_way_and_in_the_log_the_bits_are_the_same_too(ran: Ran) -> None:
     """The same as those of the run without faults, and others than those of the demo in fp32."""
     lossy = run_it("--codec", "bf16")
@@ -96,6 +97,7 @@ def test_with_bf16_on_the_way_and_in_the_log_the_bits_are_the_same_too(ran: Ran)
         assert (weights & 0xFFFF).any(), "servers keep fp32"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["asp", pytest.param("ssp", marks=pytest.mark.long)])
 def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
     ran = run_it("--mode", mode)
@@ -172,6 +174,7 @@ def text_of(path: Path) -> str:
         return ""
 
 
+@pytest.mark.slow
 def test_the_demo_with_a_table(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["demo", "--tables", "--steps", "32", "--json"]) == 0
     told = json.loads(capsys.readouterr().out)
@@ -179,6 +182,7 @@ def test_the_demo_with_a_table(capsys: pytest.CaptureFixture[str]) -> None:
     assert told["table"]["admitted"] - told["table"]["evicted"] == told["table"]["rows"] < told["table"]["admitted"]
 
 
+@pytest.mark.slow
 def test_the_demo_in_rounds(tmp_path: Path) -> None:
     """Workers come, die and leave, a server is killed, and the list of rounds gives the same bits again."""
     out, err = io.StringIO(), io.StringIO()

@@ -34,6 +34,7 @@ READS_NOTHING_AHEAD = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_forks")
 def test_fault_26_ten_times_the_load_is_shed_with_a_time_to_retry_and_costs_no_leader(tmp_path: Path) -> None:
     """All pulls are of one model, whose blocks are hot."""
@@ -46,6 +47,7 @@ def test_fault_26_ten_times_the_load_is_shed_with_a_time_to_retry_and_costs_no_l
     assert max(one["sums_bytes_most"] for one in most) <= 16 * MIB
 
 
+@pytest.mark.slow
 def test_fault_29_after_an_outage_workers_come_back_without_a_storm(tmp_path: Path) -> None:
     pushers = 8
     with Cluster(3, folder=tmp_path, options=ServerOptions(flags=QUICK_FLAGS)) as cluster:
