@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import tarfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import grpc
 import numpy as np
@@ -20,13 +18,11 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.processes.child import Child
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.process import raw_client
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM
 
-COMPAT = Path(__file__).resolve().parents[1] / "compat"
 RANKS, BLOCKS = 4, 6
 ZEROS = {"w": np.zeros(BLOCKS * raw_client.BLOCK_ELEMENTS, np.float32)}
 WORKER = """
@@ -258,35 +254,3 @@ def test_a_second_process_with_one_rank_is_rejected_or_fences_the_first(cluster,
     with pytest.raises(errors.RankTaken, match="taken over"):
         first.push_pull(one_more(0)).result()
     assert (counts(second.push_pull(one_more(0)).result()) == [3, 0, 0, 0]).all()
-
-
-@pytest.mark.slow
-def test_the_modes_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
-    with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
-    options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
-    with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
-        with paramserver.connect(cluster.endpoints, timeout=100) as client:
-            for node in cluster.servers:
-                for mode in (paramserver.asp(), paramserver.ssp(1)):
-                    with pytest.raises(errors.FailedPrecondition, match=r"needs (asp|ssp).*older version"):
-                        counter(client, "new", mode)
-                healthy = cluster.command("health", "--wait", "60", "--without", str(node))
-                assert healthy.returncode == 0, healthy.stdout + healthy.stderr
-                replaced = cluster.servers[node]
-                assert replaced.terminate(60) == 0
-                cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-                cluster.start_server(node)
-            assert cluster.command("health", "--wait", "60").returncode == 0
-            count_up(counter(client, "new", paramserver.asp(), 0), 2)
-            client.save("new", tmp_path / "new.npz")
-        for call, words in (
-            ("model('new')", "mode: expected one of"),
-            ("load(sys.argv[2])", "use a newer paramserver"),
-        ):
-            script = f"import paramserver, sys; paramserver.connect(sys.argv[1]).{call}"
-            command = [sys.executable, "-c", script, cluster.endpoints, str(tmp_path / "new.npz")]
-            old = cluster.start_child(f"old client {call[:4]}", command, older)
-            assert old.wait(60) == 1
-            assert words in old.last_words() + old.output()

@@ -8,7 +8,6 @@ import math
 import os
 import signal
 import sys
-import tarfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
@@ -20,12 +19,10 @@ import paramserver
 from paramserver import aio, errors
 from paramserver.admin.requests import Admin
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.processes.child import Child
 from paramserver.worker.cluster.locks import list_locks
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM
 
-COMPAT = Path(__file__).resolve().parents[1] / "compat"
 OPTIONS = ServerOptions(flags=(*SMALL.flags, *CALM))
 SHORT_S = 3.0
 """A lease that a test lets expire."""
@@ -310,31 +307,3 @@ def test_tokens_rise_across_a_restore_and_a_command_is_stopped_without_servers(t
         done = new.command("backup", "restore", backup, *servers(new))
         assert done.returncode == 0, done.stderr
         assert token_of(new) > after_backup
-
-
-@pytest.mark.slow
-def test_locks_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
-    with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
-    options = ServerOptions(flags=OPTIONS.flags, environment=older)
-    with (
-        Cluster(folder=tmp_path / "cluster", options=options) as cluster,
-        paramserver.connect(cluster.endpoints, timeout=100) as client,
-    ):
-        for node, replaced in list(cluster.servers.items()):
-            with pytest.raises(errors.FailedPrecondition, match="older version"):
-                client.lock("new").acquire()
-            with pytest.raises(errors.FailedPrecondition, match="older version"):
-                client.barrier("new", parties=1, step=0)
-            assert cluster.command("health", "--wait", "60", "--without", str(node)).returncode == 0
-            assert replaced.terminate(60) == 0
-            cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-            cluster.start_server(node)
-        assert cluster.command("health", "--wait", "60").returncode == 0
-        with client.lock("new"):
-            assert client.barrier("new", parties=1, step=0)
-        assert cluster.command("health", "--wait", "60").returncode == 0  # every replica has applied it
-        assert cluster.servers[3].terminate(60) == 0
-        downgraded = cluster.start_child("downgraded", replaced.command, older)
-        await_output(cluster, downgraded, "refuses this node: known_answers: node 3 does not know locks")

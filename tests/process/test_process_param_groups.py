@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-import tarfile
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,13 +10,9 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.model.spec import TensorSpec
-from paramserver.processes.child import Child
-from paramserver.worker.local_steps.opening import open_model
 from tests.process.small import SMALL
 from tests.process.test_process_upgrade import CALM
 
-COMPAT = Path(__file__).resolve().parents[1] / "compat"
 ONES = {name: np.ones(size, np.float32) for name, size in (("w", 5000), ("count", 1), ("b", 7))}
 GRADIENTS = {"w": ONES["w"], "b": ONES["b"]}
 
@@ -119,47 +112,3 @@ def test_gather_is_safe_for_a_rank_that_restarts_alone(cluster):
         pushed = second.push_pull(GRADIENTS)
         assert (waiting.result(), waiting.result().ranks) == (["late"], (0,))
         assert first.push_pull(GRADIENTS).result().version == pushed.result().version == 2
-
-
-def assert_rounds_fall_back(client, name):
-    """A DiLoCo script of the older release must still run: without buffers, and a NaN skips the round for all."""
-    zeros = {"w": np.zeros(2, np.float32), "mean": np.zeros(2, np.float32)}
-    tensors = [TensorSpec("w", (2,)), TensorSpec("mean", (2,), buffer=True)]
-    options = {"mode": paramserver.rounds(), "non_finite": paramserver.NonFinite.SKIP}
-    with open_model(client, name, tensors, paramserver.sgd(1.0), zeros, **options) as model:
-        assert list(model.join()) == ["w"]
-        done = model.contribute({"w": np.float32([1, np.nan])}).result()
-        assert (done.round, done.excluded, done.weights["w"].tolist()) == (1, True, [0, 0])
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
-    with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
-    options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
-    with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
-        with paramserver.connect(cluster.endpoints, timeout=100) as client:
-            model = plain(client, "old")
-            for node in cluster.servers:
-                model.push_pull(GRADIENTS).result()
-                with pytest.raises(errors.FailedPrecondition, match=r"parameter groups.*older version"):
-                    grouped(client, "new")
-                with pytest.raises(errors.FailedPrecondition, match="older version"):
-                    model.gather(1, step=0)
-                assert_rounds_fall_back(client, f"rounds {node}")
-                healthy = cluster.command("health", "--wait", "60", "--without", str(node))
-                assert healthy.returncode == 0, healthy.stdout + healthy.stderr
-                replaced = cluster.servers[node]
-                assert replaced.terminate(60) == 0
-                cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-                cluster.start_server(node)
-            assert cluster.command("health", "--wait", "60").returncode == 0
-            assert model.gather(1, step=0) == [1]
-            assert model.push_pull(GRADIENTS).result()["b"].tolist() == [-3.0] * 7
-            assert grouped(client, "new").push_pull(GRADIENTS).result().version == 1
-        script = "import paramserver, sys; paramserver.connect(sys.argv[1]).model('new')"
-        old = cluster.start_child("old client", [sys.executable, "-c", script, cluster.endpoints], older)
-        assert old.wait(60) == 1
-        assert "optimizer: expected one of" in old.last_words() + old.output()

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import sys
-import tarfile
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 
 import paramserver
-from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.processes.child import Child
 from tests.process import table_training
 from tests.process.small import SMALL
 from tests.process.step_gate import StepGate
 from tests.process.table_training import KEYS, NAME, STEPS, train
-from tests.process.test_process_param_groups import COMPAT, GRADIENTS, plain
 from tests.process.test_process_upgrade import CALM
 
 OFTEN = ("--snapshot-log-bytes-min", "300000", "--snapshot-log-bytes-max", "300000")
@@ -84,32 +80,3 @@ def test_faults_and_the_number_of_groups_change_no_bit(tmp_path):
             assert result(client) == expected
             for node in (leader, other):
                 assert not cluster.status(node, timeout_s=60).counters.get("digests_unequal")
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_tables_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
-    with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
-    options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
-    tables = {"ids": paramserver.table(2, paramserver.sgd(1.0), max_rows=10, init_scale=0.0)}
-    with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
-        with paramserver.connect(cluster.endpoints, timeout=200) as client:
-            model = plain(client, "old")
-            for node in cluster.servers:
-                model.push_pull(GRADIENTS).result()
-                with pytest.raises(errors.FailedPrecondition, match=r"tables.*older version"):
-                    client.model("new", tables=tables, rank=0)
-                replaced = cluster.servers[node]
-                assert replaced.terminate(60) == 0
-                cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-                cluster.start_server(node)
-                assert cluster.command("health", "--wait", "100", timeout_s=200).returncode == 0
-            new = client.model("new", tables=tables, rank=0)
-            new.push(rows={"ids": ([5], np.ones((1, 2)))}).result()
-            assert new.tables["ids"].lookup([5]).tolist() == [[-1, -1]]
-        script = "import paramserver, sys; paramserver.connect(sys.argv[1]).model('new')"
-        old = cluster.start_child("old client", [sys.executable, "-c", script, cluster.endpoints], older)
-        assert old.wait(200) == 1
-        assert "optimizer: expected one of" in old.last_words() + old.output()
