@@ -31,7 +31,7 @@ def test_the_code_that_is_shown_is_that_of_the_file(file: str, code: str) -> Non
 
 
 def test_every_kind_is_shown() -> None:
-    assert len(re.findall("^## ", PAGE, re.MULTILINE)) == 6
+    assert len(re.findall("^## ", PAGE, re.MULTILINE)) == 7
     assert PAGE.count("```python") == len(SHOWN) >= 9
 
 
@@ -42,7 +42,7 @@ def test_an_optimizer_is_named_in_its_file_and_in_the_list(kind: str) -> None:
     command = ("git", "grep", "-liw", kind, "--", "*.py", "*.proto", ":!tests", ":!benchmarks", ":!examples")
     command += tuple(f":!{path}" for path in ("*torch*", "*transformers*", "*lightning*", "*lab/simulation/*"))
     command += (":!worker/adapters/jax/optax_chain.py",)
-    command += tuple(f":!{path}" for path in ("*table*", "*/known_answers.py"))
+    command += tuple(f":!{path}" for path in ("*table*", "*/_old_pickles.py", "*/known_answers.py"))
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     folder = "paramserver/numerics/optimizers"
     assert set(found) == {"paramserver/__init__.py", f"{folder}/__init__.py", f"{folder}/{kind}.py"}
