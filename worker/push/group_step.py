@@ -158,7 +158,10 @@ class GroupStep:
                 payload = self._feedback.encode(block, self._gradient[place])
             else:
                 payload = encode(codec, self._gradient[place])
-            encoded = self._encoded[block] = (codec, payload, crc32c(payload))
+            encoded = (codec, payload, crc32c(payload))
+            # Initial values may come from a file that is larger than memory, so a resend reads them again.
+            if self.kind is not PushKind.INITIAL:
+                self._encoded[block] = encoded
         codec, payload, crc = encoded
         scalars = () if self._scalars is None else self._scalars[block, : len(first_scalars(layout, block))].tolist()
         return frame(

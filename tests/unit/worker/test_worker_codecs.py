@@ -18,6 +18,7 @@ from paramserver.numerics.codecs import Codec, Encoded, encode
 from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushKind
 from paramserver.worker import errors
+from paramserver.worker.checkpoint.file_flat import FileFlat
 from paramserver.worker.push import group_step
 from paramserver.worker.push.group_step import GroupStep
 from tests.unit.worker.fake import FakeCluster
@@ -153,6 +154,26 @@ def test_by_policy_it_skips_the_step_or_goes_on_as_infinity() -> None:
 
 
 # --- the bytes of a step --------------------------------------------------------------------------------------------
+
+
+def test_initial_values_are_read_again_instead_of_kept():
+    """A large checkpoint is read from its file block by block, and unacknowledged blocks must not pile up in memory."""
+    read = []
+
+    class Recording(FileFlat):
+        def __getitem__(self, place):
+            read.append(weakref.ref(values := super().__getitem__(place)))
+            return values
+
+    layout = Layout(ModelSpec("m", (TensorSpec("w", (3000,)),), sgd(0.1), 1, block_bytes=4096))
+    values = np.arange(3000, dtype=np.float32)
+    source = Recording(3000, [(0, values)])
+    step = GroupStep(step=0, blocks=range(3), layout=layout, kind=PushKind.INITIAL, gradient=source, weights=None)
+    for _ in range(2):
+        assert b"".join(bytes(step.next_frame().payload) for _ in range(3)) == values.tobytes()
+        assert [one() is None for one in read] == [True] * len(read)
+        step.rewind()
+    assert len(read) == 6
 
 
 @pytest.mark.parametrize("codec", tuple(Codec))
