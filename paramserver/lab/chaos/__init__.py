@@ -1,1 +1,8 @@
-"""Faults put into real clusters under checked load, judged and written down: `paramserver chaos run` and `soak`."""
+"""Injects faults into real clusters and checks the results, for `paramserver chaos run` and `chaos soak`.
+
+- `plan`, `plan_file` and `suites` describe which faults to inject, and `schedule` draws their order from a seed.
+- `run` goes through the stages of a plan. Each stage has its own cluster, and `nemesis` injects its faults.
+- `kinds` registers the kinds of faults, `faults` implements them, and `scene` gives them access to the cluster.
+- `load` runs the workloads: training on digits, a counting model (`counting`, `counter`) and a `reader`.
+- `verdict` turns the observations (`observed`) into a `result`, which `table` and `report` display.
+"""

@@ -1,7 +1,8 @@
-"""The arithmetic of the counting load's table, whose rows at each version are known in closed form.
+"""Defines and checks the embedding table of the counting workload, whose rows are known exactly at every version.
 
-Key k is updated in the steps k to k + WINDOW - 1, in which each rank adds 1 to its own column. The row then expires. A
-lost update or an early eviction counts as missing, and a duplicated update or a lost eviction as extra.
+Key k is updated in steps k to k + WINDOW - 1. In each of these steps, every rank adds 1 to its own column. The row
+expires EXPIRY steps later. A lost update or an early eviction counts as missing. A duplicated update or a lost eviction
+counts as extra.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def gradient(rank: int, step: int) -> dict[str, tuple[Keys, Array]]:
 
 
 def keys_around(version: int) -> Keys:
-    """The keys that have a row at about this version, and some on either side."""
+    """Return the keys that have a row at this version, plus a margin of keys on both sides."""
     return np.arange(version - 2 * (WINDOW + EXPIRY), version + WINDOW)
 
 

@@ -1,7 +1,7 @@
-"""One rank of the counting load: `python -m paramserver.lab.chaos.counter`, by the public API alone.
+"""Runs one rank of the counting workload, using only the public API.
 
-Writes down each step before it is pushed and after it is acknowledged, each exception, and whether the weights and
-rows that came back hold exactly the updates they should.
+The process records each step before the push and after the acknowledgement, and it records every exception. It also
+checks that the returned weights and rows contain exactly the expected updates (see `counting`).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from paramserver.worker.types.tensors import Tensors
 T = TypeVar("T")
 CONNECT_S = 60.0
 CALL_S = 5.0
-"""Budget of each call, as a careful script would have one: beyond it the exception is written down."""
+"""The timeout of each call. A call that exceeds it is recorded as an error and retried."""
 
 
 def main() -> None:
@@ -88,7 +88,7 @@ def patiently(call: Callable[[], T], lines: Lines) -> T:
 
 
 def finish(model: Model, future: Future[Tensors], lines: Lines) -> None:
-    """The documented way on: a step whose budget was used up is not lost, and is waited for again."""
+    """Wait for a step to complete. A step that times out is not lost, so resume it and wait again."""
     while True:
         try:
             future.result()

@@ -1,9 +1,11 @@
-"""The counting load's arithmetic: what updates a block holds, read off its weights.
+"""Defines the counting model, whose weights show exactly which updates were applied.
 
-Every step adds 1 to one element of each rank's part of each block, another element the next step: after v steps,
-element j of a part holds how many steps below v leave the remainder j. So a lost update and a doubled one don't cancel
-out, and both are numbers. Exact: sums stay far below 2^24. Invariants: pure; a weight that is no whole number counts as
-one of each. Must not know: servers, processes.
+Each rank owns PART consecutive elements of every block. Step s adds 1 to element s % PART of the rank's part. For
+example, with PART = 4, six steps give [2, 2, 1, 1]. If step 2 is lost and step 3 is applied twice, the result is [2, 2,
+0, 2], so the two errors do not cancel out.
+
+The counts stay far below 2^24, so float32 holds them exactly. A weight that is not an integer counts as one missing and
+one extra update. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,16 +21,16 @@ RANKS = 2
 BLOCK_BYTES = 4096
 BLOCK_ELEMENTS = BLOCK_BYTES // 4
 BLOCKS = 6
-"""Two a group of a cluster of three nodes."""
+"""A cluster of three nodes stores two blocks per group."""
 PART = BLOCK_ELEMENTS // RANKS
-"""Elements of a rank in each block; steps this far apart share one."""
+"""The number of elements per rank in each block. Steps that are PART apart update the same element."""
 
 Array = npt.NDArray[np.float32]
 
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """Updates of (rank, block, step) that should be there and are not, and that are there and should not be."""
+    """The numbers of missing and of unexpected updates. An update is one rank's push to one block in one step."""
 
     missing: int
     extra: int
@@ -41,18 +43,21 @@ NOTHING = Count(0, 0)
 
 
 def position(rank: int, step: int) -> int:
-    """The element of a block to which the step adds."""
+    """Return the index within a block of the element that this rank increments in this step."""
     return rank * PART + step % PART
 
 
 def gradient(rank: int, step: int, out: Array) -> None:
-    """For SGD with rate 1 and sums: -1 where the weight shall grow by 1. `out` [BLOCKS * BLOCK_ELEMENTS]."""
+    """Write the gradient of a step to `out`, which has BLOCKS * BLOCK_ELEMENTS elements.
+
+    The model sums gradients and uses SGD with a learning rate of 1, so a gradient of -1 increments a weight.
+    """
     out[:] = 0.0
     out.reshape(BLOCKS, BLOCK_ELEMENTS)[:, position(rank, step)] = -1.0
 
 
 def expected(steps: int) -> npt.NDArray[np.int64]:
-    """[PART]: one rank's part of a block after so many steps."""
+    """Return the PART values that one rank's part of a block must hold after `steps` steps."""
     whole, rest = divmod(max(steps, 0), PART)
     counts = np.full(PART, whole, np.int64)
     counts[:rest] += 1
@@ -60,7 +65,10 @@ def expected(steps: int) -> npt.NDArray[np.int64]:
 
 
 def check(block: Array, acknowledged: Sequence[int], attempted: Sequence[int]) -> Count:
-    """Of one block's weights. By rank: steps that must be in it, and steps that may."""
+    """Count the missing and extra updates in one block.
+
+    For each rank, the block must contain its first `acknowledged` steps, and may contain its first `attempted` steps.
+    """
     found = np.nan_to_num(np.asarray(block, np.float64), nan=-1.0, posinf=2.0**40, neginf=-1.0)
     whole = np.rint(found)
     broken = int(np.count_nonzero(found != whole))
@@ -80,8 +88,12 @@ def check_all(blocks: Sequence[Array], acknowledged: Sequence[int], attempted: S
 
 
 def bounds(completed: Sequence[int], pushed: Sequence[int]) -> tuple[list[int], list[int]]:
-    """What must and what may be in every block, by rank, from what each rank completed and what it began to push (steps
-    counted). A step that any rank saw completed holds the updates of all; one is applied only when all pushed it."""
+    """Return, per rank, how many steps every block must contain and how many it may contain.
+
+    `completed` and `pushed` give the number of steps that each rank completed and started to push. If any rank
+    completed a step, that step contains the updates of all ranks. A step can only be applied after all ranks pushed it.
+    For example, completed [4, 5] and pushed [6, 7] mean that a block has 5 or 6 steps.
+    """
     acknowledged = max(completed, default=0)
     attempted = max(acknowledged, min(pushed, default=0))
     return [acknowledged] * RANKS, [attempted] * RANKS

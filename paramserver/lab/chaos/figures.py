@@ -1,6 +1,7 @@
-"""Figures made of times: gaps, stalls, times without an answer, distributions. Pure.
+"""Computes stalls, unavailable time and percentiles from timestamps.
 
-Times are seconds of one clock, ascending; figures are milliseconds.
+Timestamps are ascending seconds from one clock. A gap is the time between two consecutive timestamps. This module does
+no I/O.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from statistics import median
 from paramserver.lab.chaos.result import Distribution
 
 TYPICAL_TIMES = 5
-"""A gap of more than so many typical ones, and more than the least below, is a time without an answer."""
+"""A gap counts as unavailable time if it exceeds this many median gaps, and also the minimum below."""
 WRITES_LEAST_S = 0.1
 READS_LEAST_S = 0.25
 
@@ -24,13 +25,13 @@ def gaps(times: Sequence[float]) -> list[tuple[float, float]]:
 
 
 def typical_s(times: Sequence[float]) -> float:
-    """The median gap; 0 without one."""
+    """Return the median gap, or 0 if there are fewer than two timestamps."""
     lengths = [end - start for start, end in pairwise(times)]
     return median(lengths) if lengths else 0.0
 
 
 def around(times: Sequence[float], start_s: float, limit_s: float) -> list[float]:
-    """Lengths of the gaps that end at `start_s` or later and begin by `limit_s`."""
+    """Return the lengths of the gaps that overlap the interval from `start_s` to `limit_s`."""
     first = max(0, bisect_left(times, start_s) - 1)
     found = []
     for begin, end in pairwise(times[first:]):
@@ -44,9 +45,12 @@ def around(times: Sequence[float], start_s: float, limit_s: float) -> list[float
 def stall_ms(
     workers: Sequence[Sequence[float]], start_s: float, limit_s: float, *, until_s: float = math.inf
 ) -> float | None:
-    """F1 stall: the longest time between two consecutive completed steps of a worker around the fault, less that
-    worker's median step in the run; the worst worker counts. None when a worker completed no step after the fault.
-    `until_s`: what comes later belongs to another fault."""
+    """Return how long a fault stalled training, in milliseconds (F1 stall).
+
+    A worker's stall is its longest gap between completed steps around the fault, minus its median gap. For example, a
+    gap of 250 ms with a median of 10 ms is a stall of 240 ms. The result is the longest stall of any worker, or None if
+    a worker completed no step after the fault. Time after `until_s` belongs to the next fault and is ignored.
+    """
     worst = 0.0
     for times in workers:
         if not times or times[-1] < start_s:
@@ -60,7 +64,10 @@ def stall_ms(
 
 
 def without_answer_ms(times: Sequence[float], start_s: float, end_s: float, least_s: float) -> float:
-    """Of [start, end): how much of it lay in gaps that were too long, beyond what a gap usually takes."""
+    """Return the milliseconds from `start_s` to `end_s` during which no response arrived.
+
+    Only unusually long gaps count (see TYPICAL_TIMES), and the median gap is subtracted from each.
+    """
     typical = typical_s(times)
     bound = max(least_s, TYPICAL_TIMES * typical)
     total = 0.0
@@ -74,7 +81,7 @@ def without_answer_ms(times: Sequence[float], start_s: float, end_s: float, leas
 
 
 def percentile(values: Sequence[float], share: float) -> float | None:
-    """By nearest rank."""
+    """Return the nearest-rank percentile for a `share` from 0 to 1, or None if there are no values."""
     ordered = sorted(values)
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)] if ordered else None
 
@@ -87,7 +94,7 @@ def distribution(values: Iterable[float]) -> Distribution:
 
 
 def slope(points: Sequence[tuple[float, float]]) -> float:
-    """Of the line through the points, by least squares; 0 of fewer than two."""
+    """Return the slope of the least-squares line, or 0 if there are fewer than two distinct x values."""
     from statistics import linear_regression
 
     if len({x for x, _ in points}) < 2:

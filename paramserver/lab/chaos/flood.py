@@ -1,7 +1,7 @@
-"""Ten times the load: `python -m paramserver.lab.chaos.flood`, many clients in one process, by the public API alone.
+"""Overloads a cluster with many clients in one process, using only the public API.
 
-Half push models of their own, half pull the one of the first, all as fast as they may, from when all of them have what
-they need. Then it runs at the lowest priority: its clients stand for other machines. Says `ready` once all are at work.
+Half of the clients push to their own models, and the other half pull the first of these models. When all clients are
+connected, the process lowers its CPU priority, prints `ready`, and sends requests as fast as it can.
 """
 
 from __future__ import annotations
@@ -27,32 +27,33 @@ ELEMENTS = 1 << 16
 BLOCK_BYTES = 1 << 16
 
 
-# Lowers the priority of processes that stand for other machines, so that they do not take the servers' CPU time.
-#
-# Must not know: what the processes do.
+# The clients represent other machines, so they get the lowest priority and leave the CPU to the servers.
 
 NICE = 19
 _GROUP = Path("/proc/self/autogroup")
 
 
 def yield_to_servers(nice: int = NICE) -> None:
-    """From now on all threads of this process run only when no server wants to. If the kernel first divides the CPUs
-    among sessions (`sched_autogroup`), a nice value counts only within a session, and each child of the harness has one
-    of its own (man 7 sched). So the nice value of the session is set, too.
+    """Lower the priority of all threads of this process, so that the servers get the CPU first.
 
-    Call this after the process has prepared everything: if the machine is busy it gets hardly any time afterwards."""
-    while eager := [thread for thread in _threads() if _nice_of(thread) < nice]:  # new ones may have come meanwhile
+    With `sched_autogroup`, the kernel first divides CPU time among sessions, and a nice value only matters within a
+    session (man 7 sched). Each child process has its own session, so this also sets the session's nice value.
+
+    Call this after all setup is done, because the process gets hardly any CPU time afterwards on a busy machine.
+    """
+    # Repeat, because new threads may have started meanwhile.
+    while eager := [thread for thread in _threads() if _nice_of(thread) < nice]:
         for thread in eager:
             with contextlib.suppress(ProcessLookupError):
                 os.setpriority(os.PRIO_PROCESS, thread, nice)
     try:
         _GROUP.write_text(str(nice))
     except OSError:
-        pass  # There are no such groups.
+        pass  # This kernel has no autogroups.
 
 
 def _threads() -> list[int]:
-    """A nice value is a thread's own, and threads that it starts inherit it."""
+    """Return the ids of this process's threads. On Linux, each thread has its own nice value."""
     return [int(name) for name in os.listdir("/proc/self/task")]
 
 
@@ -60,7 +61,7 @@ def _nice_of(thread: int) -> int:
     try:
         return os.getpriority(os.PRIO_PROCESS, thread)
     except ProcessLookupError:
-        return NICE  # it ended
+        return NICE  # The thread has exited.
 
 
 def main() -> None:
@@ -80,7 +81,7 @@ def main() -> None:
 
 
 class Clients:
-    """Each a thread, which waits for `go` between its preparations and its load."""
+    """Runs each client on its own thread. A client connects, waits for `go`, and then sends requests forever."""
 
     def __init__(self, servers: str, sessions: Path) -> None:
         self.go = threading.Event()
@@ -89,7 +90,7 @@ class Clients:
         self._up = threading.Semaphore(0)
 
     def start(self, clients: Sequence[Callable[[], None]]) -> None:
-        """Returns when all are prepared."""
+        """Start a thread per client, and return when all of them are waiting for `go`."""
         for one in clients:
             threading.Thread(target=one, daemon=True).start()
         for _ in clients:
@@ -116,7 +117,7 @@ class Clients:
                 future.result()
                 begun = False
             except ParameterServerError:
-                pass  # it is refused, and comes again
+                pass  # The overloaded cluster rejected the request, so try again.
 
     def pull(self) -> None:
         client = connected(self._servers)
@@ -135,7 +136,7 @@ def connected(servers: str, **options: Any) -> paramserver.Client:
 
 
 def persist(call: Callable[[], T]) -> T:
-    """On a busy machine a call may not be done in its time. Whoever waits for `ready` says how long that may take."""
+    """Retry `call` until it succeeds. The parent process limits the total time while it waits for `ready`."""
     while True:
         try:
             return call()

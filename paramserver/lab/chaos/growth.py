@@ -1,6 +1,6 @@
-"""Memory and descriptors of the servers while a cluster runs, a series for each start of each.
+"""Samples the memory and file descriptors of the servers, to detect leaks during a soak (a long chaos run).
 
-Owns sampling from /proc, on a thread of its own. Must not know: what is going on meanwhile.
+A background thread reads /proc. Each start of a server gets its own series of samples.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from paramserver.lab.usage import descriptors, resident_bytes
 
 SAMPLE_S = 1.0
 SLOPE_MINUTES_MIN = 4.0
-"""A life that was shorter says nothing of growth: it begins with everything that is loaded once."""
+"""A process must run this long before its growth is meaningful, because startup allocations dominate at first."""
 WATCHED_MINUTES_MIN = 20.0
-"""A soak that is shorter need not have such a life in it: servers are killed all the time."""
+"""A soak of at least this length must measure some growth. In a shorter soak, every server may be killed too early."""
 
 
 @dataclass(slots=True)
@@ -27,14 +27,14 @@ class _Series:
     node: int
     incarnation: int
     points: list[tuple[float, int, int]] = field(default_factory=list)
-    """(minutes, bytes, descriptors)"""
+    """The samples, as (time in minutes, resident bytes, open descriptors)."""
 
 
 class Sampler:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._series: dict[int, _Series] = {}
-        """By process id."""
+        """The series of each process id."""
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="growth", daemon=True)
         self._thread.start()
@@ -58,7 +58,7 @@ class Sampler:
 
 
 def unwatched(found: Sequence[Growth], minutes: float) -> list[str]:
-    """What a soak that lasted long enough can't say of growth."""
+    """Return a problem if the soak was long enough to measure growth, but no server process ran long enough."""
     if minutes < WATCHED_MINUTES_MIN or any(one.rss_mb_per_minute is not None for one in found):
         return []
     return [f"no server lived for {SLOPE_MINUTES_MIN:g} minutes: nothing says whether memory and descriptors grow"]

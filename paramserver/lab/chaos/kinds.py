@@ -1,13 +1,13 @@
-"""The register of fault kinds: name, what a kind needs of the cluster, what it may cost, what a seed draws for it.
+"""Registers the kinds of faults, with their cluster requirements and their random parameters.
+
+A fault is a generator function with the `fault` decorator:
 
     @fault("kill_leader", rows=(1,), hold_s=(0.4, 0.8))
     def kill_leader(scene: Scene, draw: Draw) -> Injection:
         group, node = scene.leader(draw)
         scene.cluster.kill(node)
-        yield f"node {node}, leads group {group}"      the fault holds
-        scene.cluster.start_server(node)               it is taken back
-
-Owns the register. Must not know: plans, loads, verdicts.
+        yield f"node {node}, leads group {group}"  # The fault is active for 0.4 to 0.8 s.
+        scene.cluster.start_server(node)  # This removes the fault.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from paramserver.lab.chaos.scene import Draw, Scene
 from paramserver.processes.errors import ProcessError
 
 Injection: TypeAlias = Generator[str, None, None]
-"""Injects, yields what it struck, and takes it back when it is resumed."""
+"""A generator that injects a fault, yields a description of its target, and removes the fault when resumed."""
 HOLD = "hold_s"
 
 
@@ -31,24 +31,31 @@ class Need(StrEnum):
     HOSTS = "hosts"
     """A network namespace for each node. Where available, it replaces LINKS for kinds with `on_hosts`."""
     SEAMS = "seams"
-    """Servers whose disk, clock and lanes can be made to fail."""
+    """Servers started with `--fault-injection`, whose disks, clocks and data connections can be made to fail."""
 
 
 class During(StrEnum):
-    """What training may do while the fault is there."""
+    """The expected behavior of training while a fault is active."""
 
     STEPS = "steps"
-    """It goes on: a run without a step in between is invalid, and one that stands still is a hang."""
+    """Training must continue. If it stalls, the run reports a hang."""
     WAITS = "waits"
-    """It has to wait for what is missing."""
+    """Training may stall until the fault is removed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kind:
-    """`rows` of the table in tests/README.md that it runs. `ranges`: what is drawn, from and to. `follower`: strikes a
-    node that leads nothing, so that steps should take no longer. `recovers_s`: how long it may take to be whole again.
-    `ends_servers`: a server process ends by it. `why_not`: it can't be run, and why. `on_hosts`: it uses only
-    `Cluster.network`, so it can run on network namespaces."""
+    """A kind of fault.
+
+    Attributes:
+        rows: The rows of the fault table in tests/README.md that this kind covers.
+        ranges: The lowest and highest value of each random parameter.
+        follower: Whether the target is a node that leads no group, so that steps should not slow down.
+        recovers_s: The time limit for the cluster to become healthy after the fault is removed.
+        ends_servers: Whether the fault makes a server process exit.
+        why_not: The reason why this kind cannot be run, or "" if it can.
+        on_hosts: Whether the fault uses only `Cluster.network`, and can therefore run on network namespaces.
+    """
 
     name: str
     inject: Callable[[Scene, Draw], Injection]
@@ -110,11 +117,11 @@ def fault(
 
 
 def absent(name: str, *, rows: tuple[int, ...], why_not: str) -> None:
-    """A kind with a name that can't be run yet: plans leave it out and say so, and injecting it is refused."""
+    """Register a kind that cannot be run. Plans skip it and report `why_not`, and injecting it raises an error."""
 
     def never(_scene: Scene, _draw: Draw) -> Injection:
         raise ProcessError(f"{name} cannot be run: {why_not}")
-        yield ""  # a generator like the others
+        yield ""  # This makes the function a generator, like the other faults.
 
     _register.add(
         Kind(
@@ -133,5 +140,5 @@ def absent(name: str, *, rows: tuple[int, ...], why_not: str) -> None:
 
 
 def registered() -> Mapping[str, Kind]:
-    """By name, those whose modules were imported; `faults.all_kinds` has all."""
+    """Return the kinds registered so far, by name. Use `faults.all_kinds` to import and get all of them."""
     return _register.kinds

@@ -1,6 +1,7 @@
-"""JSON lines that a load writes and others read while it runs, as in `paramserver.lab.records`.
+"""Writes and reads the JSON-lines records of chaos workloads, in the format of `paramserver.lab.records`.
 
-Invariants: a line is one write, so it survives kill -9 whole or cut; a start after a kill begins a line of its own.
+Each line is written with a single system call, so kill -9 can truncate only the last line. A restarted writer begins on
+a new line.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ class Lines:
             os.write(self._file, b"\n")
 
     def write(self, event: str, time_s: float | None = None, **fields: Any) -> None:
-        """`time_s` is CLOCK_MONOTONIC (None: now)."""
+        """Append an event. `time_s` is a value of `time.monotonic()`, and defaults to the current time."""
         line = json.dumps({"event": event, "time": time.monotonic() if time_s is None else time_s, **fields}) + "\n"
         os.write(self._file, line.encode())
 
 
 class LineTail:
-    """Reads a file while it is being written; a line that is not whole yet waits, one that was cut is left out."""
+    """Reads a file while it is being written. An unfinished line is returned later, and a truncated one is skipped."""
 
     def __init__(self, path: Path) -> None:
         self._lines = WholeLines(path)

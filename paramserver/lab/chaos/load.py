@@ -1,7 +1,7 @@
-"""The checked load of a stage: its processes, and what they wrote down so far.
+"""Runs the workloads of a chaos stage, and collects what they record.
 
-Owns starting and restarting workers, and reading their records while they run. Invariant: what is counted was written
-by the workers themselves. Must not know: faults.
+There are three workloads: training on handwritten digits, the counting model (see `counting`), and a process that
+checks linearizable reads (see `reader`). All observations come from the records that these processes write.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class _Rank:
 
 @dataclass(slots=True)
 class Load:
-    """`seed`: of the digits."""
+    """The workload processes of one cluster. `seed` is the random seed of the digits training."""
 
     cluster: Cluster
     plan: FaultPlan
@@ -74,7 +74,7 @@ class Load:
         self._reads = LineTail(self._reader_record)
 
     def restart(self, load: str, rank: int) -> None:
-        """After a kill: the same session and record, and the nodes there are now."""
+        """Restart a killed worker with its previous session and record files, and the current server addresses."""
         found = self.find(load, rank)
         found.process = self._start_digits(rank) if load == DIGITS else self._start_counting(rank)
 
@@ -89,7 +89,7 @@ class Load:
         self.look()
 
     def tell_nodes(self) -> None:
-        """The reader asks each of them."""
+        """Write the current server addresses to the file from which the reader process gets them."""
         new = self._nodes.with_suffix(".new")
         new.write_text(json.dumps(self.cluster.addresses))
         new.rename(self._nodes)
@@ -122,10 +122,10 @@ class Load:
     def _reader_record(self) -> Path:
         return self.cluster.folder / "reader.record"
 
-    # --- what was written
+    # --- observations
 
     def look(self) -> Observed:
-        """Everything until now."""
+        """Read the new lines of all records, and return all observations so far."""
         for one in self.ranks:
             for line in one.tail.read():
                 match line["event"]:
@@ -150,11 +150,14 @@ class Load:
         return self.seen
 
     def await_steps(self, count: int, since_s: float, timeout_s: float) -> bool:
-        """Until every rank has completed so many steps since then; False when that took too long. Raises as `check`."""
+        """Wait until every rank has completed `count` steps since `since_s`.
+
+        Returns False on timeout. Raises ProcessError if a workload process exits unexpectedly.
+        """
         return self._await(lambda: all(one.seen.count(since_s) >= count for one in self.ranks), timeout_s)
 
     def await_reads(self, since_s: float, timeout_s: float) -> bool:
-        """The same, until the reader has read and has looked at the digits' bits."""
+        """Wait like `await_steps` until the reader has recorded a read and the digests of the digits model."""
         return self._await(
             lambda: (
                 any(read.ended_s >= since_s for read in reversed(self.seen.reads))
@@ -175,7 +178,7 @@ class Load:
             time.sleep(POLL_S)
 
     def check(self) -> None:
-        """Raises ProcessError for a process that ended and was not killed."""
+        """Raise ProcessError if a workload process has exited for any reason other than SIGKILL."""
         for one in self.ranks:
             if not one.process.running and one.process.code != -9:
                 raise ProcessError(

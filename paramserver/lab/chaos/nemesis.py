@@ -1,8 +1,8 @@
-"""One stage: a cluster, its load, and the plan's faults one after the other.
+"""Runs one stage of a chaos plan: starts a cluster and its workloads, then injects the faults one at a time.
 
-Owns the order of events. Invariants: a fault is injected after enough steps and taken back after some more, however
-long that takes, up to a bound; the next one waits until all is whole and steps were made again; whatever goes wrong
-ends the stage and stays written down. Must not know: what the figures are, how anything is shown.
+As in Jepsen, the component that injects faults is called the nemesis. It waits for training steps before each fault
+and, if the fault allows them, while the fault is active. The next fault starts only when the cluster is healthy and
+training has resumed. Every failure is recorded, and a hang or a failed recovery ends the stage.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from paramserver.lab.hosts import Hosts
 from paramserver.processes.errors import ProcessError
 
 SERVER_FLAGS = ("--snapshot-log-bytes-min", str(1 << 20), "--segment-bytes", str(8 << 20))
-"""Snapshots and new segments come within seconds, so that faults meet them."""
+"""Small limits make servers write snapshots and new log segments every few seconds, so faults hit these operations."""
 FIRST_STEPS_S = 60.0
 SETTLE_S = 30.0
 Tell = Callable[[str], None]
@@ -38,7 +38,7 @@ Tell = Callable[[str], None]
 
 @dataclass(slots=True)
 class StageRun:
-    """What came of a stage. `failed`: why it ended early; `final`: what was wrong at its end."""
+    """The outcome of a stage. `failed` lists the errors during it, and `final` the problems of the last check."""
 
     plan: StagePlan
     begun_s: float
@@ -77,8 +77,11 @@ def run_stage(
     server_flags: tuple[str, ...] = (),
     hosts: Hosts | None = None,
 ) -> StageRun:
-    """`faults`: usually the stage's; a soak draws them without end. `struck` is told of each. Raises nothing but what
-    ends the whole run (Ctrl-C, a defect)."""
+    """Run one stage and return its outcome.
+
+    `faults` is usually `stage.faults`, but a soak passes a generator that runs until its time is up. `struck` is called
+    after each fault. Process failures are recorded in the outcome, so only Ctrl-C and bugs raise exceptions.
+    """
     run = StageRun(stage, time.monotonic(), folder)
     options = ServerOptions(flags=(*SERVER_FLAGS, *server_flags), environment=environment or {})
     joined = ", joined by proxies that emulate network faults" * run.proxied
@@ -115,7 +118,9 @@ class _Nemesis:
         self._plan, self._cluster, self._load, self._run, self._told = plan, cluster, load, run, told
         self._replicas = Replicas(cluster, load)
         self._since_s = 0.0
-        """Since when load counts as that before the next fault, and where the groups were then."""
+        """The start of the undisturbed period before the next fault. `_position` is the result of `_where` at that
+        time.
+        """
         self._position = (0, 0)
 
     def go(self, faults: Iterable[Planned]) -> None:
@@ -141,7 +146,7 @@ class _Nemesis:
         self._position = self._where()
 
     def _where(self) -> tuple[int, int]:
-        """Commits and terms (Paxos rounds), summed over all groups as far as anybody knows."""
+        """Return the sums of the highest commit index and of the highest term (or Paxos round) of every group."""
         nodes = status.reached(self._cluster.statuses(timeout_s=1.0))
         commits: dict[int, int] = {}
         terms: dict[int, int] = {}
@@ -153,7 +158,7 @@ class _Nemesis:
         return sum(commits.values()), sum(terms.values())
 
     def _strike(self, planned: Planned) -> bool:
-        """Inject it, take it back, wait until all is whole. False: it is no use to go on."""
+        """Inject a fault, remove it, and wait until the cluster is healthy. Return False if the stage must end."""
         kind = planned.kind
         links = self._run.proxied or self._run.namespaces
         scene = Scene(self._cluster, self._load, links=links, seams=self._run.seams)
@@ -198,7 +203,7 @@ class _Nemesis:
         return not one.hang and (not one.problem or self._recovered(scene))
 
     def _recovered(self, scene: Scene) -> bool:
-        """Whether the faults that are left may go on after one that could not be injected or taken back."""
+        """Clean up after a fault that could not be injected or removed. Return whether the stage can continue."""
         try:
             scene.heal_all()
             scene.await_whole(SETTLE_S)
@@ -218,13 +223,13 @@ class _Nemesis:
             self._load.check()
 
     def _rest(self, one: Struck, rest_s: float) -> None:
-        """Load after it, which is the load before the next."""
+        """Let the workloads run undisturbed after a fault. This period is also the baseline for the next fault."""
         time.sleep(max(0.0, one.healed_s + rest_s - time.monotonic()))
         self._load.await_steps(self._plan.margin, one.healed_s, self._plan.hang_s)
         self._load.await_reads(one.start_s, self._plan.hang_s)
 
     def _end(self) -> None:
-        """No more load: every replica must come to the same, and hold what was acknowledged."""
+        """Stop the workloads, and check that all replicas converge and contain every acknowledged update."""
         self._load.stop()
         scene = Scene(self._cluster, self._load)
         scene.await_whole(SETTLE_S)

@@ -1,6 +1,6 @@
-"""What the load of a stage wrote down: plain values that verdicts are made of.
+"""Holds the observations of a chaos stage as plain values, from which `verdict` computes the results.
 
-Times are seconds of CLOCK_MONOTONIC. Must not know: processes, files, faults.
+Times are seconds of CLOCK_MONOTONIC.
 """
 
 from __future__ import annotations
@@ -20,8 +20,11 @@ class ErrorSeen:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A linearizable read that ended well. `node` 0: through the public client. `behind`: blocks older than what was
-    acknowledged, or read by others, before it began; `missing`, `extra`: updates, as `counting` tells."""
+    """A successful linearizable read.
+
+    `node` is 0 for a read through the public client. `behind` counts the blocks that were older than a version
+    acknowledged or read before this read began. `missing` and `extra` count updates, as `counting.check` does.
+    """
 
     begun_s: float
     ended_s: float
@@ -45,25 +48,24 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Digests:
-    """Of the digits' blocks, each at its version. `node` 0: whichever replica the client chose."""
+    """The versions and digests of the digits model's blocks. `node` is 0 if the client chose the replica."""
 
     time_s: float
     versions: tuple[int, ...]
     digests: tuple[str, ...]
     node: int = 0
     blocks: tuple[int, ...] = ()
-    """Which; empty: all in order."""
+    """The block numbers. An empty tuple means all blocks, in order."""
 
     def each(self) -> list[tuple[int, int, str]]:
-        """(block, version, digest)"""
+        """Return (block, version, digest) for each block."""
         numbers = self.blocks or tuple(range(len(self.versions)))
         return list(zip(numbers, self.versions, self.digests, strict=True))
 
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """What a look at the counting model found at one moment: by a worker in the weights that came back, or on a
-    replica (`node`)."""
+    """The result of one check of the counting model, on replica `node` or (with node 0) on a worker."""
 
     time_s: float
     missing: int
@@ -73,14 +75,14 @@ class Counted:
 
 @dataclass(slots=True)
 class Worker:
-    """One rank over all its starts. `pushed`: steps that it began to push."""
+    """The observations of one rank, across restarts. `pushed` is the number of steps that it started to push."""
 
     load: str
     rank: int
     times: list[float] = field(default_factory=list)
-    """Of completed steps, ascending."""
+    """The completion times of the steps, in ascending order."""
     steps: int = 0
-    """Completed: the highest and one."""
+    """The highest completed step plus one."""
     pushed: int = 0
     errors: list[ErrorSeen] = field(default_factory=list)
     counted: list[Counted] = field(default_factory=list)
@@ -92,7 +94,7 @@ class Worker:
             self.counted.append(Counted(time_s, missing, extra))
 
     def count(self, start_s: float, end_s: float = float("inf")) -> int:
-        """Steps completed in [start, end)."""
+        """Return the number of steps completed in [start_s, end_s)."""
         return bisect_left(self.times, end_s) - bisect_left(self.times, start_s)
 
 
@@ -103,10 +105,10 @@ class Observed:
     refusals: list[Refusal] = field(default_factory=list)
     digests: list[Digests] = field(default_factory=list)
     replicas: list[Counted] = field(default_factory=list)
-    """Looks at the counting model, replica by replica."""
+    """The checks of the counting model on individual replicas."""
 
     def worker(self, load: str, rank: int) -> Worker:
-        """Found, or added."""
+        """Return the observations of a rank, and create them if they do not exist."""
         for one in self.workers:
             if (one.load, one.rank) == (load, rank):
                 return one

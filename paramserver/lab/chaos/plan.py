@@ -1,6 +1,4 @@
-"""What is to be done to which cluster: the values of a plan, whose form in a file is `plan_file.py`'s. Must not know:
-clusters, kinds of faults.
-"""
+"""Defines a chaos plan: the cluster, the workloads and the faults to inject. `plan_file` parses plan files."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ Range = tuple[float, float]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """`ranges`: narrower than the kind's own."""
+    """One kind of fault in a plan. `ranges` overrides the default ranges of its random parameters."""
 
     kind: str
     repetitions: int = 1
@@ -23,9 +21,16 @@ class Entry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultPlan:
-    """`baseline_s`: load at the beginning of each stage, before the first fault. `digits_ranks`: workers of the digits.
-    Paces in ms: of the digits, of counting, of reads, of reads at each node. `links`: network faults' proxies in every
-    stage (None: where they are needed)."""
+    """The settings of a chaos run. A run consists of stages, each of which has its own cluster.
+
+    Attributes:
+        margin: The number of steps required before and after each fault.
+        baseline_s: How long the workloads run at the start of each stage, before the first fault.
+        digits_ranks: The number of workers that train the digits model.
+        links: True puts proxies between the servers in every stage. By default, only network faults use them.
+
+    The `*_pace_ms` fields give each workload's pause between two operations.
+    """
 
     name: str = "plan"
     nodes: int = 3
@@ -39,13 +44,14 @@ class FaultPlan:
     node_reads_pace_ms: float = 250.0
     links: bool | None = None
     hang_s: float = 15.0
-    """Without a step of every worker for so long, though a majority is well: a hang."""
+    """The run reports a hang if a worker completes no step for this long although a majority of servers is healthy."""
     together: bool = False
-    """All kinds on one cluster, mixed; else those that need more of a cluster than others run on one of their own."""
+    """Whether all kinds of faults run on one cluster. Otherwise, kinds with different requirements get separate stages.
+    """
     faults: tuple[Entry, ...] = ()
 
     def as_file(self) -> dict[str, Any]:
-        """As a plan file has it."""
+        """Return the plan in the structure of a plan file."""
         plain = {name: list(value) if isinstance(value, tuple) else value for name, value in asdict(self).items()}
         plain["faults"] = [
             {"kind": one.kind, "repetitions": one.repetitions, **{key: list(own) for key, own in one.ranges.items()}}

@@ -1,14 +1,15 @@
-"""Plans as people write them, JSON or TOML:
+"""Parses and validates chaos plans written in JSON or TOML.
 
     version = 1
-    margin = 10                  # steps before, during and after each fault
-    rest_s = [0.6, 1.2]          # of load between two faults, drawn
+    margin = 10                  # steps required before and after each fault
+    rest_s = [0.6, 1.2]          # range of the random pause between two faults
+
     [[faults]]
     kind = "kill_leader"
     repetitions = 50
-    hold_s = [0.4, 0.8]          # any range of the kind may be narrowed
+    hold_s = [0.4, 0.8]          # overrides a default range of this kind
 
-Owns the file's form. Invariant: all problems at once. Must not know: clusters, seeds.
+An invalid plan raises one PlanError that lists all its problems.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ LIMITS: Mapping[str, tuple[float, float]] = {
     "moves": (1.0, 7.0),
     "kills": (0.0, 1.0),
 }
-"""What each range may hold: what servers and links take."""
+"""The allowed values of each fault parameter, which servers and proxies can handle."""
 
 
 class PlanError(ValueError):
-    """`problems`: all of them."""
+    """A plan is invalid. `problems` lists everything that is wrong with it."""
 
     def __init__(self, problems: Sequence[str]) -> None:
         super().__init__("; ".join(problems))
@@ -55,7 +56,7 @@ class PlanError(ValueError):
 
 
 def load(path: Path) -> FaultPlan:
-    """JSON or TOML, by what is in it: names come in capitals, and with a second ending. Raises PlanError."""
+    """Read a JSON or TOML plan. The content decides the format, because suffixes are unreliable. Raises PlanError."""
     try:
         text = read_text(path, FILE_BYTES_MAX)
     except TextFileError as error:
@@ -71,7 +72,7 @@ def load(path: Path) -> FaultPlan:
 
 
 def parse(data: Any, name: str = "plan") -> FaultPlan:
-    """Raises PlanError with everything that is wrong."""
+    """Build a plan from decoded JSON or TOML. Raises PlanError with all problems."""
     if not isinstance(data, dict):
         raise PlanError(["a plan is an object with version and faults"])
     problems: list[str] = []
@@ -199,7 +200,10 @@ def _did_you_mean(word: str, known: Any) -> str:
 
 
 def narrowed(plan: FaultPlan, kinds: Sequence[str], repetitions: int | None) -> FaultPlan:
-    """Only those kinds, so many times each. Raises PlanError for a kind that there is not, in the plan or at all."""
+    """Return the plan restricted to `kinds`, if any are given, with `repetitions` of each.
+
+    A kind that the plan lacks is added with its defaults. Raises PlanError for an unknown kind.
+    """
     known = all_kinds()
     unknown = [f"{kind!r} is no kind of fault{_did_you_mean(kind, known)}" for kind in kinds if kind not in known]
     if unknown:

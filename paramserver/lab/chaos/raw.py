@@ -1,7 +1,6 @@
-"""Pulls at one node of one's choice, with the generated stubs alone: what the public client never lets one ask.
+"""Pulls blocks from a specific node through the generated gRPC stubs.
 
-Owns the model's description as group 0's leader tells it, asked again when a replica says that it is outdated. Must not
-know: what the answers should be.
+The public client always chooses the node itself, but chaos checks must read each replica separately.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ OPTIONS = (*CHANNEL_OPTIONS, ("grpc.max_reconnect_backoff_ms", 200))
 
 
 class Failed(Exception):
-    """`code`: gRPC's, by name."""
+    """A call failed. `code` is the name of the gRPC status code."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(f"{code}: {text}")
@@ -37,7 +36,7 @@ class Failed(Exception):
 
 
 class Nodes:
-    """Channels to nodes, kept open; addresses may change."""
+    """Caches a gRPC channel for each node. The caller may update `addresses`."""
 
     def __init__(self, addresses: Mapping[int, str]) -> None:
         self.addresses = dict(addresses)
@@ -56,7 +55,7 @@ class Nodes:
 
 
 class Model:
-    """A model by name, as group 0's leader describes it; asks until somebody answers, up to `DESCRIBE_S`."""
+    """A model's description from the metadata group (group 0). Call `describe` again after its placement changes."""
 
     def __init__(self, nodes: Nodes, name: str) -> None:
         self.nodes = nodes
@@ -90,7 +89,7 @@ class Model:
         return tuple(shard.group for shard in self.described.shards if shard.blocks)
 
     def pull(self, node: int, group: int, timeout_s: float, **how: Any) -> dict[int, tuple[int, npt.NDArray[Any]]]:
-        """Block -> (version, weights) of the group there. Raises Failed."""
+        """Return block -> (version, weights) from one node's replica of a group. Raises Failed."""
         described = self.described
         request = pb.PullRequest(
             cluster=self.cluster,

@@ -1,9 +1,10 @@
-"""The probe of reads: `python -m paramserver.lab.chaos.reader`.
+"""Checks that linearizable reads are never stale during a chaos run.
 
-Reads the counting model linearizably, through the public client and, beside it, at each node by itself (also at one
-that was paused or cut off: a leader of the past must not answer). Before each read it takes down what was acknowledged
-to anybody until then, and the newest versions that reads which ended before had seen; the answer must hold all of that.
-The digits' weights it reads now and then, and writes down their digests.
+The process reads the counting model through the public client, and also directly from each node. That includes paused
+and partitioned nodes, because a deposed leader must not respond. Before each read, it notes the steps acknowledged to
+any worker and the newest versions that earlier reads returned. The response must include them all.
+
+It also pulls the digits model periodically and records the digests of its blocks.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from paramserver.worker.errors import NotFound, ParameterServerError, Unavailabl
 CONNECT_S = 60.0
 CALL_S = 1.0
 RAW_CALL_S = 0.5
-"""Short: a call that waits in a paused node began before others were acknowledged; the next one proves more."""
+"""The timeout of a direct read. It is short, because a new read must include more updates and so checks more."""
 
 
 class Known:
-    """What was acknowledged, attempted and seen; one a process, used by all its threads."""
+    """Tracks the steps that workers pushed and completed, and the versions that reads returned. It is thread-safe."""
 
     def __init__(self, records: list[Path]) -> None:
         self._lock = threading.Lock()
@@ -42,7 +43,7 @@ class Known:
         self._newest = [0] * counting.BLOCKS
 
     def look(self) -> tuple[list[int], list[int], list[int]]:
-        """By rank: steps acknowledged, steps attempted; by block: the newest version that a read has seen."""
+        """Return the acknowledged and attempted steps per rank, and the newest version read per block."""
         with self._lock:
             for rank, tail in enumerate(self._tails):
                 for line in tail.read():
@@ -69,8 +70,10 @@ class Probe:
         self, begun_s: float, node: int, before: tuple[list[int], list[int], list[int]],
         blocks: dict[int, tuple[int, Array]], rows: TableRows | None = None,
     ) -> None:  # fmt: skip
-        """Write the read down, with what was missing from it. `node` 0: the public client chose. `rows`: those
-        around the acknowledged version."""
+        """Check a read against `before`, the result of `Known.look` at its start, and record the outcome.
+
+        `node` is 0 for a read through the public client. `rows` are the table rows near the acknowledged version.
+        """
         acknowledged, _, newest = before
         ended_s = time.monotonic()
         self.known.saw({block: version for block, (version, _) in blocks.items()})
@@ -90,7 +93,7 @@ class Probe:
         self.lines.write("refused", begun=begun_s, node=node, name=name, why=why)
 
     def public(self, model: Model) -> None:
-        """For ever."""
+        """Read through the public client in an endless loop."""
         while True:
             before, begun_s = self.known.look(), time.monotonic()
             keys = {counted_rows.NAME: counted_rows.keys_around(before[0][0])}
@@ -106,7 +109,7 @@ class Probe:
             time.sleep(self.options.pace_ms / 1000)
 
     def each_node(self, node: int, address: str) -> None:
-        """For as long as the node is there."""
+        """Read directly from one node until it leaves the cluster or changes its address."""
         nodes = raw.Nodes(self.addresses())
         while True:
             try:
@@ -125,7 +128,8 @@ class Probe:
                 found = model.pull(node, group, RAW_CALL_S, min_version=0, linearizable=True)
             except raw.Failed as failed:
                 self.refused(begun_s, node, failed.code, str(failed))
-                if failed.code in ("FAILED_PRECONDITION", "NOT_FOUND"):  # the group moved: ask where to
+                # The group may have moved, so refresh the placement.
+                if failed.code in ("FAILED_PRECONDITION", "NOT_FOUND"):
                     nodes.addresses.update(self.addresses())
                     try:
                         model.describe()
@@ -137,7 +141,7 @@ class Probe:
         nodes.close()
 
     def digests(self, model: Model) -> None:
-        """Of the digits' blocks as they are now, by version."""
+        """Record the current versions and digests of the digits model's blocks in an endless loop."""
         elements = model.spec.block_bytes // 4
         while True:
             try:
@@ -174,7 +178,7 @@ class Probe:
 
 
 def existing(client: paramserver.Client, name: str) -> Model:
-    """Opened for reading, once somebody has made it."""
+    """Wait until a worker has created the model, and open it for reading."""
     patience = Patience(CONNECT_S)
     while True:
         try:
@@ -186,7 +190,7 @@ def existing(client: paramserver.Client, name: str) -> Model:
 
 
 def _end_all(failed: threading.ExceptHookArgs) -> None:
-    """A thread that broke would leave its reads out unseen; a process that ended is seen at once."""
+    """Exit the process when a thread fails. Otherwise, that thread's checks would stop unnoticed."""
     threading.__excepthook__(failed)
     os._exit(1)
 

@@ -1,12 +1,12 @@
-"""The digits' faultless run, without servers: `python -m paramserver.lab.chaos.reference`.
+"""Computes the expected weights of the digits model at each version, without servers or faults.
 
-Owns what every block of the bundled training must hold after each step: the model's own gradients, and the plain NumPy
-training that simulations are held against for sums and updates, which shares no code with servers. A process of its own
-(`digests`), because the bits of a matrix product depend on how many threads share it, and that is settled before NumPy
-is imported: one, as in `paramserver worker`.
+The gradients come from the bundled network. Sums and optimizer updates use the simulator's NumPy reference, which
+shares no code with the servers.
 
-Standard input: {"seed", "ranks", "network", "versions": [...]}; standard output: {version: {"whole": digest, "blocks":
-[digest of each]}}.
+The computation runs in a subprocess with one BLAS thread, as in `paramserver worker`. The rounding of a matrix product
+depends on the thread count, which must be set before NumPy is imported. The subprocess reads {"seed", "ranks",
+"network", "versions": [...]} from standard input, and prints {version: {"whole": digest, "blocks": [digest of each
+block]}}.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ ONE_THREAD = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_
 
 
 def digests(seed: int, ranks: int, versions: Iterable[int], network: str = "mlp") -> Mapping[int, tuple[str, ...]]:
-    """Version -> xxh3-128 of each block's weights. `network`: as in `paramserver worker --model`."""
+    """Return the xxh3-128 digest of each block at each version. `network` is a value of `worker --model`."""
     found = _computed(seed, ranks, set(versions), network)
     return {version: tuple(one["blocks"]) for version, one in found.items()}
 
 
 def whole_digest(seed: int, ranks: int, version: int, network: str = "mlp") -> str:
-    """xxh3-128 of all weights, as workers record it at their end."""
+    """Return the xxh3-128 digest of all weights, which workers record when they finish."""
     return str(_computed(seed, ranks, {version}, network)[version]["whole"])
 
 

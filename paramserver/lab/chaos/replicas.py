@@ -1,7 +1,7 @@
-"""A look at every replica of both models: what it holds of the count, and the digits' digests.
+"""Reads the counting model and the digits model from every replica, after a fault or at the end of a stage.
 
-Owns asking each replica for itself, for a version that was acknowledged. Invariant: nothing is taken from one replica
-on behalf of another; one that can't answer is a problem, not a gap. Must not know: faults, what the answers mean.
+Each replica is asked directly for at least the last acknowledged version. A replica that does not respond is reported
+as a problem.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ POLL_S = 0.05
 
 
 class Replicas:
-    """Of one cluster; models are described once and again when groups moved."""
+    """Reads the replicas of one cluster. It caches model descriptions, and refreshes them when a group has moved."""
 
     def __init__(self, cluster: Cluster, load: Load) -> None:
         self._cluster = cluster
@@ -35,7 +35,7 @@ class Replicas:
         self._nodes.close()
 
     def look(self) -> list[str]:
-        """Add to what was observed; returns what could not be seen."""
+        """Add the state of every replica to the observations. Return a message for each replica that is unreadable."""
         self._nodes.addresses = dict(self._cluster.addresses)
         seen = self._load.look()
         counted = [worker for worker in seen.workers if worker.load == COUNTING]
@@ -58,7 +58,7 @@ class Replicas:
         return [*count_problems, *digit_problems]
 
     def _all(self, name: str, least: int) -> tuple[dict[int, dict[int, tuple[int, counting.Array]]], list[str]]:
-        """Node -> block -> (version, weights), of all that hold a group of the model."""
+        """Return node -> block -> (version, weights) for all replicas of a model, and the errors of failed reads."""
         try:
             model = self._model(name)
         except raw.Failed as failed:
@@ -85,7 +85,7 @@ class Replicas:
         return self._models[name]
 
     def _places(self, model: raw.Model) -> tuple[list[tuple[int, int]], list[str]]:
-        """(node, group) of every voter, and the groups whose voters nobody could tell."""
+        """Return (node, group) for every voter, and an error for each group without a known leader."""
         answers = self._answers(model.groups)
         found, problems = [], []
         for group in model.groups:
@@ -98,7 +98,7 @@ class Replicas:
         return [(node, group) for node, group in found if node in self._cluster.addresses], problems
 
     def _answers(self, groups: Iterable[int]) -> tuple[status.Answer, ...]:
-        """What all nodes say, once each group has a leader: after a fault an election may be under way."""
+        """Return the status of all nodes. First wait up to ELECTION_S for each group to have a leader."""
         patience = Patience(ELECTION_S)
         while True:
             answers = self._cluster.statuses()

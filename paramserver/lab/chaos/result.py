@@ -1,14 +1,12 @@
-"""What a chaos run found out: frozen values, and their JSON.
-
-Owns the shape and its version. Invariants: a file of another format, with a key missing or unknown, is refused with the
-path to it; what there is no figure for is null, never 0; times are milliseconds since the run began. Must not know:
-clusters, how anything is measured, how it is shown.
+"""Defines the result of a chaos run and its JSON format.
 
     run = from_json(json.loads(Path("chaos.json").read_text()))
     for fault in run.faults: ...
 
-A run goes through stages, a cluster each (a proxy between the nodes or not, disk and clock that can fail or not), and
-in each through faults, one after the other under the same load.
+A run consists of stages. Each stage starts its own cluster and workloads, and injects faults one at a time.
+
+Times are milliseconds since the run began. A missing value is null, never 0. `from_json` rejects another format version
+and any missing or unknown key, and its error names the key.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from typing import Any
 
 FORMAT = 1
 BIN_MS = 20
-"""Times of completed steps are rounded down to so much in the timeline."""
+"""The timeline rounds the completion times of steps down to a multiple of this."""
 NO_ERROR = "none"
 
 
@@ -37,36 +35,38 @@ class Around:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultResult:
-    """One fault, one repetition. `start_ms` when it was injected, `end_ms` when it was taken back (a process started, a
-    link healed), `healed_ms` when every replica was up and caught up again; `until_ms` the beginning of the next one.
+    """The result of one injected fault.
 
-    A figure of a fault is taken from `start_ms` to `until_ms`; `before` counts from `healed_ms` of the one before it,
-    and what is lost, doubled, stale or differs counts from its `until_ms`, so that no look goes unjudged.
+    The fault was injected at `start_ms` and removed at `end_ms`, for example by restarting a process. All replicas had
+    caught up at `healed_ms`, and preparations for the next fault began at `until_ms`.
+
+    Measurements cover `start_ms` to `until_ms`. The `before` counts begin at the previous fault's `healed_ms`.
+    Correctness checks begin at the previous fault's `until_ms`, so that every observation belongs to some fault.
     """
 
     kind: str
     repetition: int
     stage: str
     target: str
-    """Such as "node 2, leads group 1"."""
+    """A description of the target, such as "node 2, leads group 1"."""
     parameters: Mapping[str, Any]
-    """What the seed drew, and what became of it."""
+    """The randomly drawn parameters, and measurements specific to this kind of fault."""
     start_ms: float
     end_ms: float
     healed_ms: float
     until_ms: float
     invalid: str
-    """Why it proves nothing; empty when it counts."""
+    """The reason why this fault is inconclusive, or "" if it is valid."""
     error: str
-    """Name of the exception that a client saw, or "none"."""
+    """The name of the first exception that a client raised, or "none"."""
     hang: bool
-    """No progress within the bound after it was taken back."""
+    """Whether training failed to continue or resume within the time limit."""
     stall_ms: float | None
-    """F1 stall, of the worst worker."""
+    """The longest stall of any worker while the fault was active (F1 stall)."""
     steps: Around
-    """Completed by the slowest worker of all loads."""
+    """The steps that the slowest worker of all workloads completed."""
     commits: Around
-    """Entries committed, all groups together."""
+    """The log entries committed by all groups together."""
     reads_unavailable_ms: float
     writes_unavailable_ms: float
     lost: int
@@ -75,13 +75,13 @@ class FaultResult:
     bit_identical: bool
     leader_changes: int
     step_p99_ms: float | None
-    """Of steps that ended between `start_ms` and `until_ms`."""
+    """The 99th percentile of the step times between `start_ms` and `healed_ms`."""
     step_p99_ratio: float | None
-    """To the same load's p99 while nothing was disturbed."""
+    """The ratio of `step_p99_ms` to the same workload's p99 without faults."""
     proxied: bool
-    """Traffic between nodes went through our proxy."""
+    """Whether traffic between the servers went through the fault-injecting proxy."""
     recovery_stall_ms: float | None = None
-    """The same from `end_ms` on: a process that starts, replicas that catch up. `stall_ms` ends there."""
+    """The longest stall after `end_ms`, while processes restart and replicas catch up."""
     notes: tuple[str, ...] = ()
 
     @property
@@ -91,7 +91,7 @@ class FaultResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Distribution:
-    """In milliseconds. None without a value."""
+    """Percentiles of `n` durations in milliseconds. They are None if `n` is 0."""
 
     p50: float | None
     p99: float | None
@@ -101,8 +101,7 @@ class Distribution:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerTimeline:
-    """Of one rank of one load in one stage: when its steps were completed, binned, ascending; `errors_ms` when its
-    client raised."""
+    """The times at which one rank completed steps and raised errors in one stage, rounded down to BIN_MS and sorted."""
 
     stage: str
     load: str
@@ -113,7 +112,7 @@ class WorkerTimeline:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mark:
-    """A fault on the timeline. `end_ms`: taken back."""
+    """A fault on the timeline, from its injection to its removal."""
 
     stage: str
     kind: str
@@ -127,39 +126,41 @@ class Timeline:
     bin_ms: int
     workers: tuple[WorkerTimeline, ...]
     reads_ms: tuple[int, ...]
-    """When linearizable reads through the public client ended well."""
+    """The completion times of successful linearizable reads through the public client."""
     marks: tuple[Mark, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stage:
-    """A cluster, and what its loads did before the first fault."""
+    """The result of one stage: its cluster, its step times without faults, and its final checks."""
 
     name: str
     nodes: int
     proxied: bool
     seams: bool
-    """Its servers were started with disk and clock that can be made to fail."""
+    """Whether the servers were started with `--fault-injection`."""
     start_ms: float
     end_ms: float
     undisturbed: Mapping[str, Distribution]
-    """Step times by load, while no fault was there."""
+    """The step times of each workload while no fault was active."""
     final: tuple[str, ...]
-    """What was wrong at its end; empty when every replica holds what it should."""
+    """The problems found at the end of the stage. It is empty if every replica was correct."""
     lost: int = 0
     duplicated: int = 0
-    """First seen at the end."""
+    """`lost` and `duplicated` count the updates that were first found wrong after the last fault."""
     stale_reads: int = 0
-    """After the last fault."""
+    """The number of stale reads after the last fault."""
     bit_identical: bool = True
     namespaces: bool = False
-    """Each server had its own network namespace, and the kernel carried out the network faults."""
+    """Whether each server had its own network namespace, in which the kernel carried out the network faults."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Growth:
-    """Of one server process over a soak. `per_minute`: slope over the second half of its life; None when that was too
-    short to say."""
+    """The memory and file descriptors of one server process during a soak (a long chaos run).
+
+    The `*_per_minute` fields are slopes over the second half of the process's run, or None if it was too short.
+    """
 
     node: int
     incarnation: int
@@ -176,10 +177,10 @@ class Growth:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Summary:
-    """What the last line of standard output says."""
+    """The totals of a run, which are printed on the last line of standard output."""
 
     faults: int
-    """Injected, valid ones."""
+    """The number of valid faults."""
     invalid: int
     lost: int
     duplicated: int
@@ -187,40 +188,40 @@ class Summary:
     not_identical: int
     hangs: int
     stall_ms: Mapping[str, Distribution]
-    """By kind, of valid faults."""
+    """The stalls of the valid faults, by kind."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChaosResult:
-    """All of one run. `command` as it was given, `replay` the one that makes the same plan again."""
+    """The complete result of a run. `command` is the original command line, and `replay` repeats the same plan."""
 
     mode: str
-    """"run" or "soak"."""
+    """Either "run" or "soak"."""
     command: str
     replay: str
     suite: str
     seed: int
     plan: Mapping[str, Any]
-    """As a plan file has it."""
+    """The plan, in the structure of a plan file."""
     begun: str
-    """UTC, ISO 8601."""
+    """The start time in UTC, in ISO 8601 format."""
     seconds: float
     versions: Mapping[str, str]
     machine: Mapping[str, Any]
     durability: str
     loads: Mapping[str, Mapping[str, Any]]
-    """Name -> what it is: ranks, size, pace."""
+    """The settings of each workload, such as its ranks, size and pace."""
     stages: tuple[Stage, ...]
     faults: tuple[FaultResult, ...]
     timeline: Timeline
     summary: Summary
     problems: tuple[str, ...]
-    """Why a check failed; empty when all is well."""
+    """The failed checks. It is empty if the run passed."""
     skipped: Mapping[str, str]
-    """Kinds that were asked for and could not be run, and why."""
+    """The reason for each requested kind of fault that could not be run."""
     growth: tuple[Growth, ...] = ()
     kept: str = ""
-    """Where logs and data folders lie, when they were kept."""
+    """The directory with the logs and server data, or "" if they were removed."""
     format: int = field(default=FORMAT)
 
     @property
@@ -229,11 +230,11 @@ class ChaosResult:
 
 
 class ResultError(ValueError):
-    """Not a result of this format; names the place."""
+    """The data is not a valid chaos result. The message names the invalid key."""
 
 
 def to_json(result: Any) -> Any:
-    """Plain values for `json.dumps`: dataclasses as objects, tuples as lists."""
+    """Convert a result to plain values for `json.dumps`. Dataclasses become dicts, and tuples become lists."""
     if dataclasses.is_dataclass(result) and not isinstance(result, type):
         return {one.name: to_json(getattr(result, one.name)) for one in dataclasses.fields(result)}
     if isinstance(result, Mapping):
@@ -244,7 +245,7 @@ def to_json(result: Any) -> Any:
 
 
 def from_json(data: Any) -> ChaosResult:
-    """Raises ResultError."""
+    """Build a result from decoded JSON. Raises ResultError if the data is invalid."""
     if not isinstance(data, dict):
         raise ResultError("expected an object")
     if data.get("format") != FORMAT:

@@ -1,8 +1,8 @@
-"""A whole run: stages of a plan one after the other, judged, and put together into a `ChaosResult`.
+"""Runs all stages of a chaos plan, checks them, and builds the `ChaosResult`.
 
-Owns the working folder and what becomes of it. Invariants: what failed keeps its logs and data folders in one place and
-says which command makes the same plan again; Ctrl-C leaves no process, and no folder that nobody asked for. Must not
-know how it is shown: `tell` gets a line of text for each thing that happens.
+A failed run keeps its logs and server data in one directory, and its result includes the command that repeats it.
+Ctrl-C ends all child processes and removes the data, unless `keep` is set. Progress is reported line by line through
+the `tell` callback.
 """
 
 from __future__ import annotations
@@ -41,9 +41,16 @@ Tell = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChaosOptions:
-    """`minutes`: of a soak, None of a run. `folder`: where logs and data folders lie (None: temporary). `keep`: also
-    when all is well. `environment`, `server_flags`: of the servers. `hosts`: one per node, for real network faults;
-    this process must be on their switch (`Hosts.entered`). None: proxies emulate all network faults."""
+    """The options of a chaos run.
+
+    Attributes:
+        minutes: The duration of a soak, which repeats the plan until the time is up. None runs the plan once.
+        folder: The directory for logs and server data. None uses a temporary directory.
+        keep: Whether to keep logs and data even if the run passes.
+        environment: Additional environment variables for the servers.
+        hosts: One network namespace per node, for real network faults. This process must be inside `Hosts.entered`.
+            With None, proxies emulate all network faults.
+    """
 
     plan: FaultPlan
     seed: int
@@ -74,7 +81,7 @@ def run_chaos(options: ChaosOptions, tell: Tell) -> ChaosResult:
 
 
 def _remove(options: ChaosOptions, folder: Path) -> None:
-    """What the run put there, and the folder if it was ours."""
+    """Remove the files of the run, and also the directory if it is a temporary one."""
     if options.folder is None:
         shutil.rmtree(folder, ignore_errors=True)
         return
@@ -153,8 +160,11 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
 
 
 def _endless(plan: FaultPlan, seed: int, end_s: float) -> Iterator[Planned]:
-    """Rounds of the plan, each drawn anew from the seed, until the time is up. Faults that end servers come together,
-    in one round of a few, so that between them memory can be watched."""
+    """Yield the plan's faults repeatedly until `end_s`, with new random draws in each pass.
+
+    Faults that end server processes run only in every GENTLE_ROUNDS-th pass. In between, the servers run long enough to
+    measure their memory growth.
+    """
     number = 0
     while True:
         (stage,) = drawn(plan, seed + number * 1_000_003)
@@ -242,7 +252,7 @@ def _timeline(runs: Sequence[StageRun], faults: Sequence[FaultResult], origin_s:
 
 
 def line_of(one: Struck, run: StageRun, number: int, total: int) -> str:
-    """What is known at once; the rest when the run is judged."""
+    """Return the progress line for a finished fault. The correctness checks follow at the end of the run."""
     stall = figures.stall_ms([worker.times for worker in run.seen.workers], one.start_s, one.end_s)
     if one.problem:
         came = f"FAILED: {one.problem.splitlines()[0]}"

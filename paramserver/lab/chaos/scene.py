@@ -1,8 +1,7 @@
-"""What faults act on: the cluster and its load, who leads what now, and how to wait until all is whole again.
+"""Gives faults access to the cluster: finds their targets, sends admin requests, and waits for recovery.
 
-Owns finding targets and the operators' commands that faults use. Invariants: a role is looked up when the fault
-strikes, and drawn among those who have it; nothing is asked more often than the cluster can answer beside its
-load. Must not know: plans, verdicts.
+A target such as a leader is looked up when the fault is injected, and chosen randomly among the nodes with that role.
+Polling is slow enough that it does not overload the cluster.
 """
 
 from __future__ import annotations
@@ -24,17 +23,17 @@ from paramserver.processes.patience import Patience
 
 T = TypeVar("T")
 BEHIND_MAX = 20
-"""Entries; with so many or fewer a replica counts as caught up."""
+"""A replica counts as caught up if it lags by at most this many log entries."""
 POLL_S = 0.1
 ASK_S = 1.0
 CHANGE_S = 60.0
 REPAIR_S = 20.0
-"""How long a node that came back may take to be whole before its place is given to an empty folder."""
+"""How long a restarted node may take to recover before it is replaced with an empty data directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Draw:
-    """What the seed drew for one fault. `choice`: of targets, the same each time it is asked for."""
+    """The random parameters of one fault. `choice` returns a new, identically seeded generator on every access."""
 
     seed: int
     values: Mapping[str, float]
@@ -53,17 +52,17 @@ class Scene:
     load: Load
     links: bool = False
     seams: bool = False
-    """Whether the cluster has them."""
+    """`links` and `seams` are true if the cluster supports network faults and `--fault-injection`, respectively."""
     began_s: float = 0.0
-    """When the fault in hand began; 0: when it was asked to."""
+    """The time at which the current fault called `begins`, or 0 if it has not."""
     notes: list[str] = field(default_factory=list)
     acts: list[float] = field(default_factory=list)
-    """When each of several acts of one kind was done, such as the hand-overs of a storm."""
+    """The times of a fault's repeated actions, such as the leadership transfers of `transfer_storm`."""
 
-    # --- what faults tell
+    # --- reports from faults
 
     def begins(self) -> None:
-        """The fault begins now: what was done before were preparations."""
+        """Mark the start of the fault. Everything before this call counts as preparation."""
         self.began_s = time.monotonic()
 
     def note(self, text: str) -> None:
@@ -72,19 +71,19 @@ class Scene:
     def acts_now(self) -> None:
         self.acts.append(time.monotonic())
 
-    # --- who is who
+    # --- targets
 
     def answers(self) -> tuple[status.Answer, ...]:
         return self.cluster.statuses(timeout_s=ASK_S)
 
     def groups(self) -> tuple[int, ...]:
-        """Those that hold parts of the digits."""
+        """Return the groups that store blocks of the digits model."""
         nodes = self.cluster.wait_for(lambda: status.reached(self.answers()) or None, "a server to answer")
         model = find_model(tuple(nodes), DIGITS)
         return tuple(sorted({shard.group for shard in model.shards if shard.blocks}))
 
     def leader(self, draw: Draw) -> tuple[int, int]:
-        """A group, and the node that leads it."""
+        """Return a random data group and its leader."""
         group = draw.choice.choice(self.groups())
         return group, self.leader_of(group)
 
@@ -95,7 +94,7 @@ class Scene:
         return self.leader_of(CATALOGUE_GROUP)
 
     def members(self) -> list[int]:
-        """Nodes that belong to the cluster."""
+        """Return the numbers of the cluster's nodes."""
         return sorted(self.cluster.servers)
 
     def some_nodes(self, draw: Draw, count: int) -> list[int]:
@@ -105,7 +104,7 @@ class Scene:
         return self.some_nodes(draw, len(self.members()) // 2 + 1)
 
     def follower(self, draw: Draw) -> int:
-        """A node that leads nothing: others take over what it led, as before maintenance. `lead_again` ends it."""
+        """Choose a random node, transfer all its leaderships away, and return it. `lead_again` undoes this."""
         node = draw.choice.choice(self.members())
         self.insist(drain=True, node=node)
         self.until(lambda: node not in self.leaders().values(), f"node {node} to lead nothing")
@@ -117,13 +116,13 @@ class Scene:
     def leaders(self) -> dict[int, int]:
         return status.leaders(self.answers())
 
-    # --- orders
+    # --- admin requests
 
     def admin(self, timeout_s: float = CHANGE_S) -> Admin:
         return Admin(self.cluster.running_endpoints.split(","), timeout_s=timeout_s)
 
     def wish(self, *, drain: bool = False, **fields: Any) -> None:
-        """A request of `paramserver node` or `group`, recorded when this returns."""
+        """Send a request like those of `paramserver node` and `paramserver group`. Return once it is recorded."""
         from paramserver.v1 import paramserver_pb2 as pb
 
         request = pb.ReshapeRequest()
@@ -138,7 +137,7 @@ class Scene:
             raise ProcessError(error.cause, error.hint) from None
 
     def insist(self, **fields: Any) -> None:
-        """`wish`, again while it is refused: a node that was just struck has to answer first."""
+        """Retry `wish` for up to CHANGE_S, because it may be rejected while a node recovers."""
         patience = Patience(CHANGE_S)
         while True:
             try:
@@ -162,10 +161,10 @@ class Scene:
     def until(self, condition: Callable[[], T | None], what: str, timeout_s: float = CHANGE_S) -> T:
         return self.cluster.wait_for(condition, what, timeout_s, POLL_S)
 
-    # --- whole again
+    # --- recovery
 
     def heal_all(self) -> None:
-        """Whatever a fault that failed on the way may have left behind: links, disks, stopped processes."""
+        """Undo what a failed fault may have left: broken links, disk faults, and paused or dead processes."""
         if self.links:
             self.cluster.network.heal()
         for node, server in self.cluster.servers.items():
@@ -185,8 +184,11 @@ class Scene:
                 self.load.restart(one.load, one.rank)
 
     def await_whole(self, timeout_s: float) -> None:
-        """All servers up; every group led, every replica of it running, caught up and trusted. Raises DeadlinePassed
-        with what is missing, and Died at once when a server has ended: nobody starts it again meanwhile."""
+        """Wait until all servers are up, every group has a leader, and every replica is healthy and caught up.
+
+        Raises DeadlinePassed on timeout. Raises Died immediately if a server has exited, because nothing would restart
+        it.
+        """
         patience = Patience(timeout_s)
         while True:
             if ended := self._ended():
@@ -199,7 +201,7 @@ class Scene:
             time.sleep(POLL_S)
 
     def not_whole(self) -> str:
-        """The first thing that is missing; empty when nothing is."""
+        """Return the first reason why the cluster is not healthy, or "" if it is."""
         if ended := self._ended():
             return ended
         answers = self.answers()
@@ -234,7 +236,7 @@ class Scene:
         return ""
 
     def _ended(self) -> str:
-        """The first server that does not run, with its last words."""
+        """Describe the first server that is not running, with its last log line. Return "" if all are running."""
         for node, server in self.cluster.servers.items():
             if not server.running:
                 return f"server {node} ended with {server.code}: {server.last_words().splitlines()[-1]}"
@@ -245,18 +247,18 @@ class Scene:
         return isinstance(answer, status.NodeSnapshot) and any(state.snapshot_index for state in answer.groups)
 
     def full_disks(self) -> set[int]:
-        """Nodes that say that theirs is."""
+        """Return the nodes that report a full disk."""
         return {node.node for node in status.reached(self.answers()) if node.disk_full}
 
     def problems_of(self, node: int) -> list[str]:
-        """Replicas there that don't run."""
+        """Return the problems that keep this node's replicas from running."""
         answer = self.cluster.status(node, timeout_s=ASK_S)
         if isinstance(answer, status.NodeSnapshot):
             return [f"group {state.group}: {state.problem}" for state in answer.groups if state.problem]
         return []
 
     def give_place(self, node: int) -> None:
-        """The documented repair of a folder that is lost: the node's place goes to an empty one."""
+        """Replace a node with itself on an empty data directory, which is the documented repair for lost data."""
         from paramserver.v1 import paramserver_pb2 as pb
 
         address = self.cluster.join(node)

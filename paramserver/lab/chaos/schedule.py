@@ -1,7 +1,6 @@
-"""What a seed makes of a plan: which fault comes when, on which cluster, and what is drawn for it.
+"""Turns a plan and a seed into stages, each with an ordered list of faults and their random parameters.
 
-Invariant: the same plan and seed draw the same faults in the same order, whatever happens to them. Must not know:
-clusters, files.
+The same plan and seed always give the same faults in the same order.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ class Planned:
 
 @dataclass(frozen=True, slots=True)
 class StagePlan:
-    """A cluster and the faults it goes through, in this order."""
+    """The requirements of one stage's cluster, and the faults to inject into it, in order."""
 
     name: str
     needs: frozenset[Need]
@@ -34,15 +33,19 @@ class StagePlan:
 
 
 def on_hosts(plan: FaultPlan) -> set[str]:
-    """The kinds of the plan that run on network namespaces where those are available. A cluster for all kinds together
-    needs loopback, because servers accept injected faults only there."""
+    """Return the plan's kinds of faults that run on network namespaces, if those are available.
+
+    A cluster that runs all kinds together must use loopback, because servers allow `--fault-injection` only there.
+    """
     kinds = all_kinds()
     return {entry.kind for entry in plan.faults if kinds[entry.kind].on_hosts and not (plan.together or plan.links)}
 
 
 def drawn(plan: FaultPlan, seed: int, *, hosts: bool = False) -> tuple[StagePlan, ...]:
-    """Stages in order, those that need least first. Kinds that can't be run are left out. `hosts`: network namespaces
-    are available."""
+    """Return the stages of a plan, starting with those that have the fewest requirements.
+
+    Kinds that cannot be run are left out. `hosts` tells whether network namespaces are available.
+    """
     kinds = all_kinds()
     stages: dict[frozenset[Need], list[Planned]] = {}
     everything = frozenset(need for entry in plan.faults for need in kinds[entry.kind].needs)
@@ -56,7 +59,7 @@ def drawn(plan: FaultPlan, seed: int, *, hosts: bool = False) -> tuple[StagePlan
         if hosts and kind.name in on_hosts(plan):
             needs = frozenset({Need.HOSTS})
         for repetition in range(entry.repetitions):
-            # Of its own name and number: what else is in the plan changes nothing for it.
+            # Each fault has its own generator, so the other faults in the plan do not affect its parameters.
             chance = random.Random(f"{seed}/{kind.name}/{repetition}")
             values = {
                 name: round(chance.uniform(*entry.ranges.get(name, usual)), 4) for name, usual in kind.ranges.items()

@@ -1,8 +1,9 @@
-"""The built-in suites.
+"""Defines the built-in chaos plans.
 
-`slice`: in every run of the tests, 45 s, also on a machine that is busy with others. `quick`: each kind once, a few
-minutes on two cores. `full`: each kind many times, more than 500 faults. `soak`: everything on one cluster, for as long
-as one likes.
+- `slice` injects four faults in about 45 s. The test suite runs it, even on a busy machine.
+- `quick` injects each kind of fault once, and takes a few minutes on two cores.
+- `full` injects each kind many times, for more than 500 faults in total.
+- `soak` injects all kinds into one cluster, for a duration that the user chooses.
 """
 
 from __future__ import annotations

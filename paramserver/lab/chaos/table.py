@@ -1,4 +1,4 @@
-"""A result as a Markdown table, a row a kind. Must not know how the figures came about."""
+"""Formats the result of a chaos run as a Markdown table with one row per kind of fault."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def markdown(result: ChaosResult) -> str:
 
 
 def network_lines(result: ChaosResult) -> list[str]:
-    """Which kinds of faults ran on network namespaces, and which on proxies."""
+    """Return lines that list the kinds of faults that ran on network namespaces and on proxies."""
     lines = []
     for label, stages in (
         ("Run on network namespaces", {stage.name for stage in result.stages if stage.namespaces}),

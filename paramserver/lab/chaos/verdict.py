@@ -1,8 +1,8 @@
-"""From what a stage's load wrote down to what each fault cost, and whether the run passed.
+"""Computes the impact of each fault from a stage's observations, and decides whether the run passed.
 
-Owns the arithmetic. Invariants: pure, so that a test can hand it a history with a lost update in it; what is missing
-counts against the run; a fault without enough load around it is invalid, never fine; an update that is lost counts
-once, at the fault after which it was first missed. Must not know: processes, files.
+This module does no I/O, so a test can pass it a history that contains a lost update. Missing evidence counts against
+the run: a fault with too few steps around it is invalid. A lost update is counted once, for the fault after which it
+was first found missing.
 """
 
 from __future__ import annotations
@@ -17,19 +17,22 @@ from paramserver.lab.chaos.observed import Digests, Observed
 from paramserver.lab.chaos.result import NO_ERROR, Around, Distribution, FaultResult, Growth, Stage, Summary
 
 DURING_STEPS_MIN = 3
-"""Of every worker while a fault is there that training goes on through."""
+"""The number of steps that every worker must complete during a fault that should not stop training."""
 FLAT_MB_PER_MINUTE = 10.0
 FLAT_DESCRIPTORS_PER_MINUTE = 2.0
 PROBLEMS_SHOWN_MAX = 20
 
 Reference = Mapping[int, Sequence[str]]
-"""Version -> digest of each of the digits' blocks, without faults."""
+"""The expected digest of each block of the digits model, by version."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Struck:
-    """What the nemesis did and saw itself. Times are seconds of CLOCK_MONOTONIC; see `FaultResult` for their meaning.
-    `commits` and `terms`: sums over all groups, at `before_s`, `start_s`, `end_s` and `until_s`."""
+    """The record of one injected fault.
+
+    Times are seconds of CLOCK_MONOTONIC, and `FaultResult` explains them. `commits` and `terms` hold the sums over all
+    groups at `before_s`, `start_s`, `end_s` and `until_s`.
+    """
 
     kind: str
     repetition: int
@@ -46,16 +49,16 @@ class Struck:
     terms: tuple[int, int, int, int] = (0, 0, 0, 0)
     hang: bool = False
     problem: str = ""
-    """It could not be injected or taken back as it should, or did not become whole again."""
+    """The error, if the fault could not be injected or removed, or the cluster did not recover."""
     unseen: list[str] = field(default_factory=list)
-    """Replicas that could not be looked at after it."""
+    """The replicas that could not be read after the fault."""
     notes: list[str] = field(default_factory=list)
     acts: list[float] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conditions:
-    """Of a stage. `origin_s`: when the run began."""
+    """The settings of a stage that its verdict depends on. `origin_s` is the start time of the run."""
 
     stage: str
     origin_s: float
@@ -68,7 +71,7 @@ def versions_wanted(observed: Observed) -> set[int]:
 
 
 def differing(looks: Iterable[Digests], reference: Reference) -> list[str]:
-    """What differs from the faultless run; empty when every bit is the same."""
+    """Describe each block that differs from the run without faults. The list is empty if all are bit-identical."""
     found = []
     for look in looks:
         for block, version, digest in look.each():
@@ -82,8 +85,10 @@ def differing(looks: Iterable[Digests], reference: Reference) -> list[str]:
 def judge(
     struck: Sequence[Struck], observed: Observed, reference: Reference, conditions: Conditions
 ) -> tuple[FaultResult, ...]:
-    """In the order in which they were injected. What is wrong between a fault and the next, such as while the next is
-    prepared, counts at the next: nothing that was seen stays unjudged."""
+    """Return the result of each fault, in order.
+
+    A problem observed between two faults is attributed to the second, so that no observation is ignored.
+    """
     usual = undisturbed(struck, observed)
     found = []
     known = _Known()
@@ -96,8 +101,11 @@ def judge(
 
 
 def beyond(struck: Sequence[Struck], observed: Observed) -> tuple[int, int]:
-    """Lost and doubled updates that were first seen after the last fault's time. What the last linearizable read of all
-    still lacked counts, too: a stage that ended early has no last look at the replicas."""
+    """Return the numbers of lost and duplicated updates that were first observed after the last fault.
+
+    Updates missing from the last linearizable read also count, because a stage that ended early has no final check of
+    its replicas.
+    """
     known = _Known()
     for one in struck:
         known.more(observed, one.until_s)
@@ -106,14 +114,13 @@ def beyond(struck: Sequence[Struck], observed: Observed) -> tuple[int, int]:
 
 
 def stale_beyond(struck: Sequence[Struck], observed: Observed) -> int:
-    """Stale reads after the last fault's time."""
+    """Return the number of stale reads after the last fault."""
     since_s = struck[-1].until_s if struck else float("-inf")
     return sum(read.stale for read in observed.reads if read.ended_s >= since_s)
 
 
 def undisturbed(struck: Sequence[Struck], observed: Observed) -> dict[str, Distribution]:
-    """Step times by load outside of all faults: what ended before the first, or between one that was healed and the
-    next."""
+    """Return each workload's step times before the first fault, and between each recovery and the next fault."""
     calm: list[tuple[float, float]] = []
     since = float("-inf")
     for one in struck:
@@ -136,7 +143,7 @@ def undisturbed(struck: Sequence[Struck], observed: Observed) -> dict[str, Distr
 
 
 class _Known:
-    """Lost and doubled updates so far: each counts where it is first seen."""
+    """Tracks the lost and duplicated updates counted so far, so that each is counted only once."""
 
     def __init__(self) -> None:
         self._lost = self._duplicated = 0
@@ -232,7 +239,7 @@ def _judge(
 
 
 def _invalid(one: Struck, steps: Around, *, reads: int, looks: int, margin: int) -> str:
-    """Why it proves nothing. A hang proves enough."""
+    """Return why the fault is inconclusive, or "" if it is valid. A fault that caused a hang is always valid."""
     if one.hang:
         return ""
     if one.problem:
@@ -258,7 +265,7 @@ def _slowest(observed: Observed, start_s: float, end_s: float) -> int:
 def _slower(
     one: Struck, observed: Observed, usual: Mapping[str, Distribution]
 ) -> tuple[float | None, float | None]:  # fmt: skip
-    """p99 of the steps around the fault, and its ratio to the undisturbed p99, both of the load that suffered most."""
+    """Return the p99 step time around the fault and its ratio to the usual p99, for the most affected workload."""
     worst: tuple[float | None, float | None] = (None, None)
     for load in observed.loads():
         lengths = [
@@ -311,7 +318,7 @@ def problems(
     growth: Sequence[Growth] = (),
     failed: Sequence[str] = (),
 ) -> tuple[str, ...]:
-    """Why a check failed. `failed`: what the nemesis could not do or had to give up. An invalid fault is one, too."""
+    """Return all failed checks, including invalid faults. `failed` lists the errors that occurred during the stages."""
     found = list(failed)
     for one in faults:
         name = f"{one.kind} {one.repetition} ({one.target})"

@@ -1,4 +1,4 @@
-"""The kinds of faults, by what they strike. A module that is listed here has its kinds known."""
+"""Implements the kinds of faults, with one module per target. Importing a module registers its kinds."""
 
 from collections.abc import Mapping
 
@@ -9,7 +9,7 @@ MODULES = (processes, elastic, members, network, pressure, storage, seams, worke
 
 
 def all_kinds() -> Mapping[str, Kind]:
-    """By name, in the order in which they are told of."""
+    """Return all kinds of faults by name, in registration order."""
     return registered()
 
 

@@ -1,7 +1,7 @@
-"""Workers that die for good, and come, while an elastic model is trained (E1 elastic-ranks).
+"""Kills and adds workers during elastic training (E1 elastic-ranks).
 
-The model and its workers are there for the fault alone: those of the checked load have fixed ranks. Invariant: the
-fault is over when the workers that are left, or have come, have made steps.
+The regular workloads have fixed ranks, so each of these faults starts its own elastic model and workers. A fault is
+over when the remaining and the new workers have completed steps.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from paramserver.processes.errors import ProcessError
 MODEL = "elastic"
 WORKERS = 2
 STEPS = 5
-"""So many show that a worker trains."""
+"""The number of steps after which a worker counts as training."""
 _numbers = count(1)
 
 
 class Comer:
-    """A worker that names no rank."""
+    """A worker process that joins the elastic model without asking for a particular rank."""
 
     def __init__(self, scene: Scene) -> None:
         cluster, self.name = scene.cluster, f"elastic {next(_numbers)}"
@@ -39,7 +39,7 @@ class Comer:
         self._scene, self._tail = scene, Tail(record)
 
     def await_steps(self) -> None:
-        """From now on."""
+        """Wait until the worker has completed STEPS more steps."""
         since_s, made = time.monotonic(), 0
 
         def enough() -> bool:
@@ -54,7 +54,7 @@ class Comer:
 
 @contextmanager
 def training(scene: Scene) -> Iterator[list[Comer]]:
-    """Some workers that train, and all that are added."""
+    """Start WORKERS workers and yield their list once they train. On exit, kill every worker in the list."""
     workers = [Comer(scene) for _ in range(WORKERS)]
     try:
         for worker in workers:
@@ -74,7 +74,7 @@ def kill_worker_for_good(scene: Scene, draw: Draw) -> Injection:
         yield f"{lost.name}, one of {len(workers)} workers"
         for worker in workers:
             if worker is not lost:
-                worker.await_steps()  # once the lease of the other one has ended
+                worker.await_steps()  # Training resumes when the killed worker's lease expires.
 
 
 @fault("join_worker", rows=(28,), hold_s=(0.2, 0.5), recovers_s=60.0)

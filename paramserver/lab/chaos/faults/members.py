@@ -1,4 +1,4 @@
-"""Leaders and members that change while training goes on, by the requests that operators' commands send."""
+"""Changes leaders and cluster members during training, with the same requests that the operator commands send."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ STOP_S = 20.0
 
 @fault("transfer_storm", rows=(21,), hold_s=(0.0, 0.0), transfers=(4, 8), ends_servers=True)
 def transfer_storm(scene: Scene, draw: Draw) -> Injection:
-    """Hand-overs one after the other, each to another node; in one storm of three a node to which one goes is killed
-    at that moment."""
+    """Transfer leadership several times in a row. In a third of the runs, kill the target of the second transfer."""
     choice = random.Random(draw.seed)
     groups, killed = scene.groups(), 0
     scene.begins()
@@ -46,8 +45,10 @@ def transfer_storm(scene: Scene, draw: Draw) -> Injection:
     "membership_churn", rows=(22,), hold_s=(0.0, 0.2), recovers_s=60.0, moves=(1, 2), kills=(0, 1), ends_servers=True
 )
 def membership_churn(scene: Scene, draw: Draw) -> Injection:
-    """A node comes, replicas move to it and back, it goes again; the node that takes or gives one may be killed on the
-    way, at a moment that is drawn."""
+    """Add a node, move replicas to it, drain it and remove it.
+
+    Depending on the seed, the source or the target of each move is killed at a random moment and restarted.
+    """
     choice = random.Random(draw.seed)
     spare = max(scene.members()) + 1
     scene.begins()
@@ -80,7 +81,7 @@ def membership_churn(scene: Scene, draw: Draw) -> Injection:
 
 @fault("replace_node", rows=(22,), hold_s=(0.3, 0.6), recovers_s=60.0, ends_servers=True)
 def replace_node(scene: Scene, draw: Draw) -> Injection:
-    """A node is lost for good, and another takes its place under a number that is free."""
+    """Kill a node permanently, and replace it with a new node that has an unused number."""
     (lost,) = scene.some_nodes(draw, 1)
     taken = set(scene.members())
     new = next(number for number in range(1, len(taken) + 2) if number not in taken)
@@ -98,7 +99,7 @@ def replace_node(scene: Scene, draw: Draw) -> Injection:
 
 @fault("rolling_restart", rows=(22,), hold_s=(0.0, 0.0), recovers_s=60.0, ends_servers=True)
 def rolling_restart(scene: Scene, _draw: Draw) -> Injection:
-    """As docs/operate/nodes.md has it: SIGTERM, exit code 0, start, ready, caught up; then the next."""
+    """Restart the servers one at a time, as docs/operate/nodes.md describes, and let each catch up first."""
     scene.begins()
     for node in scene.members():
         code = scene.cluster.terminate(node)

@@ -1,4 +1,4 @@
-"""More load than the cluster takes."""
+"""Overloads the cluster with additional clients."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paramserver.lab.chaos.scene import Draw, Scene
 
 READY_S = 60.0
 CLIENTS = 20
-"""Ten times the two ranks that the digits have."""
+"""Ten times the two ranks of the digits workload."""
 
 
 @fault("overload", rows=(26, 29), hold_s=(1.5, 3.0), recovers_s=60.0)
@@ -21,5 +21,5 @@ def overload(scene: Scene, _draw: Draw) -> Injection:
         scene.begins()
         flood.await_line("ready", READY_S)
         yield f"{CLIENTS} clients more"
-    finally:  # also when it was not ready in time: the next fault needs a cluster without it
+    finally:  # Stop the clients even if they never became ready, so that they do not disturb the next fault.
         flood.kill()

@@ -1,4 +1,4 @@
-"""Processes killed with kill -9 or stopped with SIGSTOP: servers by their role, workers."""
+"""Kills server and worker processes with SIGKILL, or pauses them with SIGSTOP."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Disks and clocks of servers that run: made to fail through the seams of servers that were started for that."""
+"""Injects disk, clock and interpreter faults into running servers.
+
+These faults need servers that were started with `--fault-injection`, whose injection hooks are called seams.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,14 @@ from paramserver.processes.errors import DeadlinePassed, ProcessError
 
 SEAMS = (Need.SEAMS,)
 STORAGE_FAILED = 74
-"""Exit code of a server whose disk failed (docs/operate/troubleshooting.md)."""
+"""The exit code of a server whose disk failed (docs/operate/troubleshooting.md)."""
 ENDS_S = 15.0
 FULL_S = 15.0
 
 
 @fault("slow_disk", rows=(11,), hold_s=(1.5, 3.0), needs=SEAMS, slow_ms=(1000.0, 3000.0))
 def slow_disk(scene: Scene, draw: Draw) -> Injection:
-    """Of a leader, or of a node that leads nothing."""
+    """Slow down the disk of a leader or of a node that leads no group, with equal probability."""
     if draw.choice.random() < 0.5:
         group, node = scene.leader(draw)
         target, led = f"node {node}, leads group {group}", True
@@ -32,8 +35,11 @@ def slow_disk(scene: Scene, draw: Draw) -> Injection:
 
 @fault("full_disk", rows=(10,), hold_s=(0.5, 1.5), needs=SEAMS, during=During.WAITS)
 def full_disk(scene: Scene, draw: Draw) -> Injection:
-    """Of one node, or of all. It holds from when the node says so: what was allocated before is used up first. A log
-    that only recycles its files may never need room; then it holds all the same, and that is noted."""
+    """Make the disk of one node, or of all nodes, appear full.
+
+    The fault starts when the nodes report a full disk, because they first use up preallocated space. A log that only
+    recycles its files may never need more space. In that case the fault starts after FULL_S, with a note.
+    """
     nodes = scene.members() if draw.choice.random() < 0.3 else scene.some_nodes(draw, 1)
     for node in nodes:
         scene.cluster.faults(node).disk(full=True)
@@ -63,7 +69,7 @@ def fsync_error(scene: Scene, draw: Draw) -> Injection:
 
 @fault("clock_jump", rows=(18,), hold_s=(0.8, 1.5), needs=SEAMS, hours=(-48.0, 48.0))
 def clock_jump(scene: Scene, draw: Draw) -> Injection:
-    """Of one node's wall clock, or of all alike."""
+    """Shift the wall clock of one node, or of all nodes by the same amount."""
     nodes = scene.members() if draw.choice.random() < 0.3 else scene.some_nodes(draw, 1)
     scene.begins()
     for node in nodes:
@@ -75,7 +81,7 @@ def clock_jump(scene: Scene, draw: Draw) -> Injection:
 
 @fault("stall_leader", rows=(19,), hold_s=(2.2, 2.6), needs=SEAMS, stall_s=(1.5, 2.0))
 def stall_leader(scene: Scene, draw: Draw) -> Injection:
-    """No thread of its interpreter runs; it ends by itself."""
+    """Stop all Python threads of a leader for `stall_s` seconds. The stall ends automatically."""
     group, node = scene.leader(draw)
     scene.begins()
     scene.cluster.faults(node).stall(draw["stall_s"])

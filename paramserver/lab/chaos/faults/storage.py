@@ -1,4 +1,4 @@
-"""Data folders that are lost or rot while their server is down."""
+"""Deletes or corrupts the data directory of a stopped server."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ SNAPSHOT_S = 30.0
 
 @fault("wipe_disk", rows=(23,), hold_s=(0.2, 0.5), recovers_s=60.0, ends_servers=True)
 def wipe_disk(scene: Scene, draw: Draw) -> Injection:
-    """The node comes back with its flags and an empty folder: it must take no part until its place was given to it. One
-    of the first members names the command for that; one that came later waits like any newcomer."""
+    """Restart a node with its usual flags and an empty data directory.
+
+    The node must not serve until an operator has run `node replace`. A founding member prints that command. A node that
+    joined later waits to be admitted, like any new node.
+    """
     (node,) = scene.some_nodes(draw, 1)
     scene.begins()
     scene.cluster.kill(node)
@@ -43,7 +46,7 @@ def wipe_disk(scene: Scene, draw: Draw) -> Injection:
 
 @fault("bitflip_wal", rows=(7,), hold_s=(0.2, 0.5), recovers_s=60.0, ends_servers=True)
 def bitflip_wal(scene: Scene, draw: Draw) -> Injection:
-    """One bit of an entry that is committed and known durable."""
+    """Flip one bit of a committed, durable log entry."""
     (node,) = scene.some_nodes(draw, 1)
     scene.begins()
     scene.cluster.kill(node)
@@ -54,7 +57,7 @@ def bitflip_wal(scene: Scene, draw: Draw) -> Injection:
 
 @fault("bitflip_snapshot", rows=(7, 8), hold_s=(0.2, 0.5), recovers_s=60.0, ends_servers=True)
 def bitflip_snapshot(scene: Scene, draw: Draw) -> Injection:
-    """One bit of a snapshot that the log names."""
+    """Flip one bit of a snapshot that the log refers to."""
     (node,) = scene.some_nodes(draw, 1)
     scene.until(lambda: scene.has_snapshot(node), f"node {node} to have written a snapshot", SNAPSHOT_S)
     scene.begins()
@@ -65,8 +68,11 @@ def bitflip_snapshot(scene: Scene, draw: Draw) -> Injection:
 
 
 def come_back(scene: Scene, node: int) -> None:
-    """Start it; it fills what it lost from the others, or does not run what it can't trust: then its place goes to an
-    empty folder, as docs/operate/disks.md has it."""
+    """Start a server whose data is corrupt, and wait for it to recover.
+
+    The server either resynchronizes from the other nodes or leaves the corrupt replicas stopped. If it does not
+    recover, replace it with an empty data directory, as docs/operate/disks.md describes.
+    """
     server = scene.cluster.servers[node]
     server.start()
     patience = Patience(REPAIR_S)

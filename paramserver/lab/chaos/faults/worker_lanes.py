@@ -1,6 +1,6 @@
-"""The lanes between workers and a leader, in a direction that is drawn; the gRPC calls beside them stay well.
+"""Disturbs the data connections (lanes) between the workers and a leader, in a randomly chosen direction.
 
-Invariant: a fault holds only once the server says that it met the bytes of a lane.
+gRPC calls are not affected. A fault counts as active only after the server reports that it affected a lane.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ STRIKES_S = 10.0
 
 @fault("lane_cut", rows=(15,), hold_s=(0.5, 1.0), needs=SEAMS)
 def lane_cut(scene: Scene, draw: Draw) -> Injection:
-    """Each lane ends in the middle of its next block."""
+    """Close each lane in the middle of its next block."""
     return _strike(scene, draw, "cut")
 
 
 @fault("lane_one_way", rows=(13,), hold_s=(1.0, 2.0), needs=SEAMS, during=During.WAITS)
 def lane_one_way(scene: Scene, draw: Draw) -> Injection:
-    """Bytes are taken and lost, and nobody is told until it heals."""
+    """Silently discard the bytes of each lane. Neither end gets an error until the fault is removed."""
     return _strike(scene, draw, "dead")
 
 
 @fault("lane_trickle", rows=(15,), hold_s=(1.5, 2.5), needs=SEAMS, mb_per_s=(0.02, 0.05))
 def lane_trickle(scene: Scene, draw: Draw) -> Injection:
-    """Blocks pass slowly, in small pieces."""
+    """Deliver blocks slowly, in small pieces."""
     return _strike(scene, draw, "trickle", draw["mb_per_s"] * 1e6)
 
 
 def _strike(scene: Scene, draw: Draw, how: str, bytes_per_s: float | None = None) -> Injection:
     group, node = scene.leader(draw)
-    direction = tuple(DIRECTIONS)[draw.seed % 2]  # `draw.choice` would tie it to the group
+    direction = tuple(DIRECTIONS)[draw.seed % 2]  # `draw.choice` would correlate the direction with the group.
     faults = scene.cluster.faults(node)
     scene.begins()
     lanes = scene.until(

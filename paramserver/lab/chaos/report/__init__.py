@@ -1,4 +1,5 @@
-"""The report of a chaos run: one HTML file that needs nothing else.
+"""Writes the report of a chaos run as one self-contained HTML file.
 
-`page` puts it together, `pictures` draws; only `pictures` needs a plotting library.
+`write` saves the file, `page` builds its HTML, `pictures` draws its charts, and `look` chooses labels and colours. Only
+`pictures` needs matplotlib.
 """

@@ -1,7 +1,4 @@
-"""What became of a fault in one word, and its colour: the same in tables and pictures.
-
-Must not know: HTML, plots.
-"""
+"""Chooses the label and the colour of a fault's outcome, which the report's tables and charts share."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ COLOURS = {FINE: "#4c78a8", INVALID: "#e0a500", "failed": "#b3261e"}
 
 
 def outcome(fault: FaultResult) -> str:
-    """`fine`, `invalid`, or what was wrong."""
+    """Return the checks that the fault failed, or otherwise "fine" or "invalid"."""
     wrong = (
         (fault.hang, "hang"),
         (fault.lost, "updates lost"),

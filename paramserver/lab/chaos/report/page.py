@@ -1,8 +1,7 @@
-"""A result as one HTML page: tables, and the pictures that it is given.
+"""Renders the result of a chaos run as one HTML page with tables and charts.
 
-Owns what is told and how it is laid out. Invariants: self-contained (no script, no network: its own policy forbids
-both); every text that comes from a result is escaped, for names and errors may hold anything; a figure that there is
-none for is a dash, never 0. Must not know: how pictures are drawn, how anything was measured.
+The page is self-contained, and its Content-Security-Policy forbids scripts and network access. All text from the result
+is escaped, because names and errors may contain any characters. A missing value is shown as a dash, never 0.
 """
 
 from __future__ import annotations
@@ -23,8 +22,6 @@ DASH = "–"
 POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 NOTES_SHOWN_MAX = 3
 
-
-# How a report looks: its style sheet. Must not know: what it shows.
 
 STYLE = """
 :root{color-scheme:light}
@@ -55,7 +52,7 @@ pre{padding:10px;overflow-x:auto}
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """`svg`: a whole document; shown as an image, so that nothing in it can act."""
+    """A chart and its caption (`says`). The SVG document is embedded as an image, so it cannot run scripts."""
 
     title: str
     says: str
@@ -64,13 +61,13 @@ class Picture:
 
 @dataclass(frozen=True, slots=True)
 class Raw:
-    """HTML that was made here, of escaped parts."""
+    """HTML that this module built from escaped text, and that must not be escaped again."""
 
     html: str
 
 
 def page(result: ChaosResult, pictures: Sequence[Picture]) -> str:
-    """The whole document."""
+    """Return the complete HTML document."""
     title = f"Faults: {result.suite}, seed {result.seed}"
     parts = [
         f"<h1>{html(title)}</h1>",
@@ -295,7 +292,7 @@ def cell(value: object) -> str:
 
 
 def lines(text: str) -> str:
-    """Text whose line breaks are ours."""
+    """Escape text, but keep its line breaks."""
     return "\n".join(map(html, text.splitlines()))
 
 
@@ -316,7 +313,7 @@ def yes(value: bool) -> str:
 
 
 def said(values: Mapping[str, Any]) -> str:
-    """`name value` pairs in a line."""
+    """Format a mapping as one line of `name value` pairs."""
     return ", ".join(f"{name} {_short(value)}" for name, value in values.items())
 
 

@@ -1,8 +1,8 @@
-"""The pictures of a report, drawn by matplotlib as SVG documents.
+"""Draws the charts of a chaos report as SVG documents.
 
-Owns what is drawn. Invariants: the same result gives the same bytes (no date, ids from a fixed salt); text in a picture
-is plain text: `$` in an error's name is no formula, and a control character is no XML. Importing it needs matplotlib,
-and nothing else in the laboratory imports it before it is used. Must not know: HTML.
+The same result always gives the same bytes, because the SVG has no date and its ids use a fixed salt. Labels are plain
+text: `$` does not start a formula, and control characters are escaped. This module needs matplotlib, so import it only
+when charts are drawn.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ WIDTH = 13.0
 A_PANEL_MAX = 10
 PANELS_MAX = 24
 NAMED_MAX = 14
-"""More faults in a panel have only their numbers written above."""
+"""A panel with more faults than this labels them by number only."""
 BINS_A_PANEL = 240
 BIN_MS_MIN = 250
 LOAD_COLOURS = ("#1b7f5c", "#8c5bb5", "#3b4552", "#c06014")
 READS_COLOUR = "#9aa5b1"
 STALL_MS_MIN = 1.0
-"""What is shorter is drawn there: the axis is logarithmic."""
+"""Shorter stalls are drawn at this value, because the axis is logarithmic."""
 SETTINGS: Any = {
     "svg.fonttype": "none",
     "svg.hashsalt": "paramserver",
@@ -100,7 +100,10 @@ def span_s(result: ChaosResult) -> tuple[float, float]:
 
 
 def throughput(workers: Iterable[WorkerTimeline], bin_ms: int) -> dict[str, list[tuple[float, float]]]:
-    """Load -> (seconds, steps a second), ascending, with zeros within a stage: all ranks' steps over their number."""
+    """Return (seconds, steps per second) points for each workload, averaged over its ranks.
+
+    The points are sorted by time. Within a stage, a bin without steps has the rate 0.
+    """
     found: dict[str, dict[int, float]] = {}
     ranks: dict[tuple[str, str], set[int]] = {}
     for one in workers:
@@ -134,7 +137,7 @@ def _faults(axes: Any, faults: Sequence[tuple[int, FaultResult]], low: float, hi
             axes.axvline(one.start_ms / 1000, color=colour, lw=0.8)
     for turn, (at, one) in enumerate(begun):
         name = f"{at} {escape(one.kind)}" if len(begun) <= NAMED_MAX else str(at)
-        # Neighbours stand on two lines, so that their names do not run into each other.
+        # Alternate the labels between two heights, so that neighbours do not overlap.
         height = 1.01 if turn % 2 == 0 or len(begun) <= 4 else 1.11
         axes.text(
             one.start_ms / 1000, height, name, transform=axes.get_xaxis_transform(), fontsize=7, color=colour_of(one),
@@ -164,7 +167,7 @@ def stalls(result: ChaosResult) -> Picture:
         elif valid:
             axes.plot([_middle(valid)] * 2, [row - 0.3, row + 0.3], color="#1d2430", lw=1.5)
         for turn, one in enumerate(kinds[kind]):
-            spread = ((turn * 7) % 11 / 10 - 0.5) * 0.36  # the same for the same result
+            spread = ((turn * 7) % 11 / 10 - 0.5) * 0.36  # Spread the dots deterministically.
             axes.plot(_shown(one), row + spread, "o", color=colour_of(one), ms=6, alpha=0.7, mew=0)
     for what in (FINE, INVALID, "failed"):
         some = [one for one in result.faults if colour_of(one) == COLOURS[what]]

@@ -1,7 +1,4 @@
-"""Writes a report's file: with pictures where matplotlib is there, without them where it is not.
-
-Must not know: what is in it.
-"""
+"""Writes the HTML report of a chaos run. The report includes charts if matplotlib is installed."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from paramserver.lab.chaos.result import ChaosResult
 
 
 def write(result: ChaosResult, path: Path) -> str:
-    """Returns what to tell about it; empty when it has everything."""
+    """Write the report. Return a notice for the user if the charts were left out, and otherwise ""."""
     if find_spec("matplotlib") is None:
         path.write_text(page(result, ()), encoding="utf-8")
         return NO_PICTURES
