@@ -1,6 +1,10 @@
-"""A cluster of real processes on this machine, for the demo, tests and benchmarks.
+"""Runs clusters of real processes on this machine, for the demos, chaos runs, tests and benchmarks.
 
-Owns starting, killing, pausing and restarting server and worker processes (`cluster`, `processes`), the records that
-workers write (`records`), and the demo with its verdict (`demo`, `verdict`). Must not know: how anything is shown,
-which `paramserver.cli` does.
+- `cluster` starts, kills, pauses and restarts servers and workers.
+- `records` reads the events that workers write, and `final` reads a model from every replica after a run.
+- `faults`, `bitflips`, `links` and `hosts` inject disk, clock and network faults.
+- `demos` and `chaos` train under faults and check the result.
+- `simulation` runs a cluster deterministically, without real processes.
+
+Terminal output belongs to `paramserver.cli`.
 """

@@ -1,8 +1,7 @@
-"""Flips a bit in the data folder of a server that is not running.
+"""Flips exactly one bit in the data directory of a stopped server.
 
-Owns the choice of a bit that matters, with the readers of the formats: in the log it is in an entry that is still
-needed and known to be durable, in a snapshot in one that the log refers to. Invariants: exactly one bit changes; a
-folder that is in use is refused. Must not know: what the server does about it.
+The bit is always in data that the server still needs: a durable log entry, or a snapshot that the log refers to. A
+directory that a running server uses is rejected.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ from paramserver.processes.errors import ProcessError
 
 
 class NothingToFlip(ProcessError):
-    """There is no such record or file in the folder."""
+    """The data directory has no suitable log entry or snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Flip:
-    """`index`: of the entry, or of the snapshot; `offset` in bytes."""
+    """The location of a flipped bit. `index` is the log index of the entry or snapshot, and `offset` is in bytes."""
 
     path: str
     offset: int
@@ -36,8 +35,10 @@ class Flip:
 
 
 def bitflip_wal(data_folder: str | Path, draws: random.Random, *, group: int | None = None) -> Flip:
-    """Flip a bit in the payload of an entry that is still needed, committed, and in a batch that is known to be
-    durable. `group`: whose entry; None: any. Raises `NothingToFlip`."""
+    """Flip a bit in the payload of a committed, durable log entry that is still needed.
+
+    `group` limits the choice to one Raft group. Raises `NothingToFlip` if there is no such entry.
+    """
     folder, filesystem = _stopped(data_folder), ReadOnlyFileSystem()
     log = read_log(filesystem, f"{folder}/wal", None)
     places = [

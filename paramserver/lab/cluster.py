@@ -1,13 +1,12 @@
-"""The test harness: server and worker processes of a local cluster, and what may be done to them.
+"""Runs the server and worker processes of a local cluster, for tests, demos and benchmarks.
 
     with Cluster() as cluster:
         worker = cluster.start_worker(WorkerOptions(rank=0, ranks=1, steps=100))
         cluster.kill(cluster.leader_of(1))
         worker.wait(30)
 
-Owns folders, ports, command lines and waiting. Invariants: nothing sleeps in the hope that something is then ready: a
-server is ready when it says so, and for everything else there is a condition with a deadline; every process is killed
-and reaped, however the test or the demo ends. Must not know: what a test wants to prove.
+The cluster manages directories, ports and command lines. It never sleeps for a fixed time: every wait is for a server's
+`ready` line or for a condition with a deadline. All processes are killed and reaped, however the caller ends.
 """
 
 from __future__ import annotations
@@ -42,15 +41,18 @@ POLL_S = 0.01
 SLOW_POLL_S = 0.1
 CATALOGUE_GROUP = 0
 WAITING = "waiting to be admitted"
-"""What a server prints that was started with --join, until it is admitted."""
+"""The text that a server started with --join prints until it is admitted."""
 SPARE_NODES = 2
-"""With links: how many nodes with new numbers may join later. The links must know them from the start."""
+"""How many new nodes can join a cluster that uses the proxy, which must know their addresses from the start."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """For all servers of a cluster. `flags`: passed on as they are. `zones`: node -> label. `metrics`: servers are
-    started with `--metrics-listen` (`cluster.metrics_addresses`)."""
+    """The options for all servers of a cluster.
+
+    `flags` are appended to each command line, and `zones` maps nodes to zone labels. `metrics` starts the servers with
+    `--metrics-listen` on `Cluster.metrics_addresses`.
+    """
 
     token: str = ""
     flags: tuple[str, ...] = ()
@@ -61,7 +63,7 @@ class ServerOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
-    """One `paramserver worker`. None: that command's own default."""
+    """The options of one `paramserver worker` process. None selects that command's default."""
 
     rank: int
     ranks: int
@@ -76,8 +78,7 @@ class WorkerOptions:
 
 
 class WorkerProcess(Child):
-    """A worker. Started again after a kill, it runs the same command with the same session file, and has its rank
-    back."""
+    """A worker process. After a restart it uses the same session file, and therefore gets its rank back."""
 
     def __init__(
         self, options: WorkerOptions, command: Sequence[str], folder: Path, environment: Mapping[str, str]
@@ -94,8 +95,11 @@ def record_file(folder: Path, rank: int) -> Path:
 
 
 class Cluster:
-    """`nodes` servers on loopback. `folder` None: a temporary one, removed at the end. `links`: traffic between nodes
-    goes through a proxy that can disturb it (`cluster.links`); that of workers does not."""
+    """A cluster of `nodes` servers on this machine.
+
+    Without `folder`, it uses a temporary directory that `close` removes. With `links`, traffic between servers goes
+    through a proxy that can inject faults (`cluster.links`). Traffic from workers bypasses the proxy.
+    """
 
     def __init__(
         self,
@@ -109,9 +113,14 @@ class Cluster:
         seed: int = 0,
         hosts: Hosts | None = None,
     ) -> None:
-        """`faults`: servers are started with `--fault-injection` (`cluster.faults(node)`). `seed`: of the links'
-        draws. `hosts`: each server runs on its own host instead of loopback (`cluster.network`); this process must be
-        on their switch (`Hosts.entered`)."""
+        """Reserve the ports and prepare the servers, without starting them.
+
+        Args:
+            faults: Whether to start the servers with `--fault-injection`, which `cluster.faults(node)` needs.
+            seed: The random seed of the proxy.
+            hosts: Network namespaces to run the servers in, instead of loopback. This process must be inside
+                `Hosts.entered`.
+        """
         self.options = options or ServerOptions()
         if hosts is not None and (links or faults or self.options.metrics):
             raise ValueError("links, faults and metrics need servers on loopback, so they cannot be used with hosts")
@@ -128,7 +137,7 @@ class Cluster:
             self.addresses = {node: self._hosts.address(node) for node in self.addresses}
         self._bootstrap = ",".join(f"{node}={address}" for node, address in self.addresses.items())
         self.metrics_addresses: dict[int, str] = {}
-        """With `ServerOptions.metrics`: where each node of the beginning answers HTTP."""
+        """The HTTP address of each initial node, if `ServerOptions.metrics` is set."""
         if self.options.metrics:
             watched = ReservedPorts(nodes)
             self._more_ports.append(watched)
@@ -140,7 +149,7 @@ class Cluster:
         self._spare: dict[int, str] = {}
         """Addresses for nodes that may join later, and of nodes that were removed."""
         self._peer_addresses: dict[int, str] = {}
-        """With links: the addresses at which nodes listen for each other."""
+        """The addresses on which servers listen for each other, if the cluster uses the proxy."""
         self._links: Links | None = None
         if links:
             ports = ReservedPorts(SPARE_NODES)
@@ -171,12 +180,12 @@ class Cluster:
 
     @property
     def endpoints(self) -> str:
-        """As `--servers` and `connect()` take them."""
+        """The server addresses, in the format of `--servers` and `connect()`."""
         return ",".join(self.addresses.values())
 
     @property
     def running_endpoints(self) -> str:
-        """`endpoints` of the servers that are running."""
+        """Like `endpoints`, but only for the servers that are running."""
         return ",".join(address for node, address in self.addresses.items() if self.servers[node].running)
 
     def data_folder(self, node: int) -> Path:
@@ -197,8 +206,10 @@ class Cluster:
             self.await_ready([node])
 
     def join(self, node: int) -> str:
-        """Start a server with --join and an empty folder, under a new number or that of a dead server. Returns its
-        address when it waits to be admitted."""
+        """Start a server with --join and an empty data directory, and return its address once it waits to be admitted.
+
+        `node` is a new number or the number of a dead server.
+        """
         if node not in self.addresses:
             self.addresses[node] = self._new_address(node)
         shutil.rmtree(self.data_folder(node), ignore_errors=True)
@@ -213,7 +224,7 @@ class Cluster:
         return self.addresses[node]
 
     def retire(self, node: int) -> None:
-        """Stop a server that was removed from the cluster for good, and forget it; `join` may take its number again."""
+        """Stop and forget a server that was removed from the cluster. `join` may reuse its number."""
         self.servers.pop(node).terminate()
         self._spare[node] = self.addresses.pop(node)
 
@@ -229,17 +240,17 @@ class Cluster:
         return f"{ports.host}:{ports.numbers[0]}"
 
     def command(self, *words: str, timeout_s: float = READY_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
-        """Run a command that takes `--servers`, as a person would; it gets the servers that are running."""
+        """Run a `paramserver` command, with `--servers` set to the running servers."""
         command = [*PARAMSERVER, *words, "--servers", self.running_endpoints]
         return completed(command, timeout_s)
 
     def await_ready(self, nodes: Iterable[int]) -> None:
-        """Wait until each has printed `ready`."""
+        """Wait until each of these servers has printed `ready`."""
         for node in nodes:
             self.servers[node].await_line(f"ready node={node} ", READY_TIMEOUT_S)
 
     def kill(self, node: int) -> float:
-        """kill -9. Returns when (`time.monotonic()`)."""
+        """Kill a server with SIGKILL, and return the `time.monotonic()` of the signal."""
         return self.servers[node].kill()
 
     def pause(self, node: int) -> None:
@@ -270,11 +281,11 @@ class Cluster:
 
     @property
     def network(self) -> Links | HostLinks:
-        """Partitions and rate limits: of real packets with `hosts`, otherwise of the proxy."""
+        """The interface for partitions and rate limits. It acts on real packets with `hosts`, or else on the proxy."""
         return self._hosts or self.links
 
     def faults(self, node: int) -> NodeFaults:
-        """Faults of the node's disk, clock, lanes and interpreter."""
+        """Return the interface that injects faults into a node's disk, clock, data connections and interpreter."""
         if not self._faults:
             raise ValueError("this cluster's servers take no faults: Cluster(faults=True)")
         return NodeFaults(node, self._sockets.path(f"faults-{node}"))
@@ -291,21 +302,20 @@ class Cluster:
         return [self.start_worker(one) for one in options]
 
     def await_workers(self, timeout_s: float) -> None:
-        """Wait until all have ended. Raises ProcessError, with the end of its log, for the first that failed."""
+        """Wait until all workers have exited. Raises ProcessError, with the end of its log, if a worker failed."""
         for worker in self.workers.values():
             code = worker.wait(timeout_s)
             if code != 0:
                 raise ProcessError(f"{worker.name} ended with {code}", f"log {worker.log}:\n{worker.last_words()}")
 
     def start_child(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> Child:
-        """Start any other process, such as a benchmark's load. Its log is in the folder, and it ends with the
-        cluster."""
+        """Start another process, such as a benchmark client. It logs to `folder` and ends with the cluster."""
         child = Child(name, command, self.folder / f"{name.replace(' ', '-')}.log", environment=environment)
         self.children.append(child)
         child.start()
         return child
 
-    # --- questions
+    # --- status
 
     def status(self, node: int, *, timeout_s: float = snapshots.ASK_TIMEOUT_S) -> snapshots.Answer:
         return snapshots.ask(self.addresses[node], timeout_s=timeout_s)
@@ -313,12 +323,12 @@ class Cluster:
     def statuses(
         self, *, blocks: bool = False, timeout_s: float = snapshots.ASK_TIMEOUT_S
     ) -> tuple[snapshots.Answer, ...]:
-        """The status of every server whose process is running."""
+        """Return the status of every server whose process is running."""
         alive = [address for node, address in self.addresses.items() if self.servers[node].running]
         return snapshots.ask_all(alive, blocks=blocks, timeout_s=timeout_s)
 
     def leader_of(self, group: int, timeout_s: float = WAIT_TIMEOUT_S) -> int:
-        """The node that leads the group. Waits until there is one."""
+        """Wait until the group has a leader, and return that node."""
 
         def led() -> int | None:
             leader = snapshots.leader_of(self.statuses(), group)
@@ -342,10 +352,10 @@ class Cluster:
         """Wait for a value of `condition` that is neither None nor False, and return it. Raises DeadlinePassed."""
         return wait_for(condition, what, timeout_s, poll_s)
 
-    # --- end
+    # --- shutdown
 
     def close(self) -> None:
-        """Kill and reap everything; a temporary folder is removed."""
+        """Kill and reap all processes, and remove the directory if it is temporary."""
         for child in (*self.workers.values(), *self.children, *self.servers.values()):
             child.kill()
         if self._links is not None:
@@ -417,8 +427,11 @@ PARAMSERVER = (sys.executable, "-m", "paramserver")
 
 
 def wait_for(condition: Callable[[], T | None], what: str, timeout_s: float, poll_s: float = POLL_S) -> T:
-    """Call `condition` until it returns a value that is neither None nor False. Raises DeadlinePassed, which names
-    `what`. A slow condition is called less often, because asking servers takes CPU time from what is awaited."""
+    """Poll `condition` until it returns a value other than None or False, and return that value.
+
+    Raises DeadlinePassed, with `what` in its message. A slow condition is polled less often, because status requests
+    take CPU time from the servers.
+    """
     patience = Patience(timeout_s)
     while True:
         asked_s = time.monotonic()

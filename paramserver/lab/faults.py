@@ -1,4 +1,4 @@
-"""Injects faults into one server's disk, clock, lanes and interpreter, through its `--fault-injection` socket.
+"""Injects faults into one server's disk, clock, data connections (lanes) and interpreter.
 
     cluster.faults(2).disk(slow_ms=1000)
     cluster.faults(2).disk(full=True)
@@ -8,8 +8,8 @@
     cluster.faults(2).lanes("cut", "to_server")
     cluster.faults(2).heal()
 
-Invariant: a call returns when the fault has begun. A server that is started again has no faults. Must not know: how a
-server makes them, plans of faults.
+Requests go to the server's `--fault-injection` socket. Each call returns when the fault is active. Restarting the
+server clears its faults.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class FaultState:
     refused: int
     failed_syncs: int
     lanes_struck: int
-    """By the fault that is set now."""
+    """The number of lanes that the current lane fault has affected."""
 
 
 class NodeFaults:
@@ -41,24 +41,28 @@ class NodeFaults:
         self._client = LineClient(path, f"the fault injection of server {node}")
 
     def disk(self, *, slow_ms: float | None = None, full: bool | None = None, fsync_error: bool | None = None) -> None:
-        """`slow_ms`: how much longer each write and each sync takes. `full`: whether everything that allocates space
-        fails. `fsync_error`: the next sync of a file fails. None: unchanged."""
+        """Set the disk faults. An argument of None leaves that fault unchanged.
+
+        `slow_ms` delays each write and each sync. `full` fails every operation that allocates space. `fsync_error`
+        fails the next sync of a file.
+        """
         wanted = {"slow_ms": slow_ms, "full": full, "sync_errors": None if fsync_error is None else int(fsync_error)}
         self._ask("disk", **{name: value for name, value in wanted.items() if value is not None})
 
     def clock(self, *, jump_s: float | None = None, drift: float | None = None) -> None:
-        """The wall clock jumps by `jump_s`, and from now on gains `drift` seconds each second."""
+        """Shift the wall clock by `jump_s`, and make it gain `drift` seconds per second from now on."""
         wanted = {"jump_s": jump_s, "drift": drift}
         self._ask("clock", **{name: value for name, value in wanted.items() if value is not None})
 
     def stall(self, seconds: float, *, loop_only: bool = False) -> None:
-        """Stop all threads of the interpreter; `loop_only`: only the event loop. This ends after `seconds`, and `heal`
-        does not end it earlier."""
+        """Stop all Python threads, or only the event loop, for `seconds`. `heal` does not end the stall early."""
         self._ask("stall", seconds=seconds, what="loop" if loop_only else "interpreter")
 
     def lanes(self, how: str, direction: str, *, bytes_per_s: float | None = None) -> int:
-        """For the workers' lanes that are open and have carried a block; returns how many these are. `how`: "cut",
-        "dead", or "trickle" at `bytes_per_s`. `direction`: "to_server" or "to_worker"."""
+        """Disturb every open worker lane that has carried a block, and return the number of these lanes.
+
+        `how` is "cut", "dead", or "trickle" (at `bytes_per_s`). `direction` is "to_server" or "to_worker".
+        """
         rate = {} if bytes_per_s is None else {"bytes_per_s": bytes_per_s}
         return int(self._ask("lanes", how=how, direction=direction, **rate)["chosen"])
 

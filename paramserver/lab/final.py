@@ -1,7 +1,6 @@
-"""Reads the state of a model at the end of a run, from every replica: versions, digests and the weights themselves.
+"""Reads a model's versions, digests and weights from every replica at the end of a run.
 
-Owns reading it over the wire, where any replica serves a pull of an exact version (R1 versioned-pulls). Invariant: what
-is said of a replica was read from that replica. Must not know: how a run was made, or what is expected of it.
+Each replica is read directly, which works because any replica serves a pull of an exact version (R1 versioned-pulls).
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from paramserver.wire.block_runs import shard_blocks
 
 PULL_TIMEOUT_S = 10.0
 SETTLE_TIMEOUT_S = 30.0
-"""How long replicas get to apply what was committed when the last worker ended."""
+"""How long the replicas may take to apply the remaining committed entries after the last worker has exited."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +41,7 @@ class BlockKey:
 
 @dataclass(frozen=True, slots=True)
 class FinalState:
-    """`blocks`: block -> node -> its copy. `replicas` is how many each block should have."""
+    """The final state of a model. `blocks` maps each block to its copy on each node."""
 
     model: int
     generation: int
@@ -56,14 +55,16 @@ class FinalState:
 
 
 def read_final(cluster: Cluster, model_name: str, version: int) -> FinalState:
-    """The blocks of all replicas. Waits until each has applied `version`, but not for ever: a replica that does not is
-    read as it is, so that the verdict can name it."""
+    """Wait until all replicas have applied `version`, and return their blocks.
+
+    A replica that is still behind after SETTLE_TIMEOUT_S is read anyway, so that the verdict can report it.
+    """
     try:
         cluster.wait_for(
             lambda: _settled(cluster, model_name, version), f"version {version} on all replicas", SETTLE_TIMEOUT_S, 0.05
         )
     except DeadlinePassed:
-        pass  # the verdict shows it as lost or unequal
+        pass  # The verdict reports the lagging replica.
     answers = cluster.statuses(blocks=True, timeout_s=SETTLE_TIMEOUT_S)
     model = find_model(answers, model_name)
     with paramserver.connect(cluster.endpoints) as client:
@@ -101,8 +102,10 @@ def find_model(answers: tuple[status.Answer, ...], name: str) -> status.ModelSna
 
 
 def _settled(cluster: Cluster, model_name: str, version: int) -> bool:
-    """Every node that hosts a group of the model holds all of the group's blocks, at that version at least. A replica
-    that was just started holds none until it has applied its log."""
+    """Return whether every replica has all blocks of its group at `version` or later.
+
+    A replica that was just started has no blocks until it has applied its log.
+    """
     answers = cluster.statuses(blocks=True)
     nodes = status.reached(answers)
     model = next((model for node in nodes for model in node.models if model.name == model_name), None)
@@ -125,7 +128,7 @@ def _pull(
     group: int,
     states: Mapping[int, status.BlockSnapshot],
 ) -> dict[int, bytes]:
-    """Weights of this node's own copies, block by block at the version it says it has."""
+    """Pull this node's copies of the blocks, each at the version that the node reported."""
     found: dict[int, bytes] = {}
     named = ClusterIdentity(bytes.fromhex(node.cluster)).metadata()
     with status.open_channel(node.address) as channel:

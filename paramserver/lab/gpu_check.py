@@ -19,9 +19,9 @@ from paramserver.worker.errors import ParameterServerError
 
 STEPS = 4
 LAYERS, WIDTH = 5, 1024
-"""The gradients fill several buckets."""
+"""The network is large enough for its gradients to fill several buckets."""
 RATE = 0.125
-"""It is a power of two, so SGD rounds only once and its results are bit-identical everywhere."""
+"""The learning rate is a power of two, so SGD rounds only once and its results are bit-identical everywhere."""
 BUSY_CYCLES = 20_000_000
 
 
@@ -42,7 +42,7 @@ CASES = (
 
 
 def check(device: torch.device) -> Iterator[tuple[str, str]]:
-    """Yields the name of each case and its problem, which is empty if it passed. Raises ProcessError."""
+    """Yield the name of each case and its problem, which is empty if it passed. Raises ProcessError."""
     with Cluster(1) as cluster:
         for number, case in enumerate(CASES):
             try:
@@ -85,8 +85,8 @@ def _record(gradient: torch.Tensor, found: list[torch.Tensor]) -> None:
 
 @contextlib.contextmanager
 def _without_waiting() -> Iterator[None]:
-    """PyTorch raises a RuntimeError for an operator that makes the host wait for the device."""
-    with warnings.catch_warnings(action="ignore"):  # It warns that the mode is a prototype.
+    """Make PyTorch raise a RuntimeError for any operator that makes the host wait for the device."""
+    with warnings.catch_warnings(action="ignore"):  # PyTorch warns that this mode is a prototype.
         torch.cuda.set_sync_debug_mode("error")
     try:
         yield

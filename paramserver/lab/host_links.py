@@ -1,7 +1,7 @@
-"""The links of a cluster whose servers run on `Hosts`: the kernel drops or delays real packets.
+"""Injects network faults between servers that run in network namespaces (`Hosts`), using real packet filters.
 
-Node n runs on host n - 1. Workers and the harness run on the switch, which no cut affects. The methods match those of
-the proxies' `Links`, so a fault runs on either. Must not know: plans of faults.
+Node n runs on host n - 1. Workers and the test process run on the switch, which partitions do not affect. The methods
+match those of the proxy-based `Links`, so a fault can use either class.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 from paramserver.lab.hosts import Hosts
 
 PORT = 7400
-"""Of every server. Each host has only one, and the port is below the range for outgoing connections."""
+"""The port of every server. Each host runs one server, and the port is below the range for outgoing connections."""
 
 
 class HostLinks:
-    """Each method returns when the fault is in effect."""
+    """Partitions and rate limits for a cluster on `Hosts`. Each method returns when the fault is in effect."""
 
     def __init__(self, hosts: Hosts) -> None:
         self._hosts = hosts

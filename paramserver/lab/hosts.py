@@ -1,11 +1,11 @@
-"""Several hosts on one Linux machine: a network namespace each, joined by a switch over links that can be impaired.
+"""Emulates several hosts on one Linux machine, as network namespaces connected to a virtual switch.
 
     with Hosts(3, mbit=100) as hosts:
         server = Child("server", hosts.command(0, [sys.executable, "-m", "paramserver", "server", ...]), log)
         hosts.cut(0, 1)
 
-Invariants: the machine's own network is never changed; the namespaces have no names, so the kernel removes them when
-this process and its children have ended, however they end. Must not know: what runs on the hosts.
+The links can be rate-limited, cut or made lossy. The machine's own network is never changed. The namespaces are
+anonymous, so the kernel removes them when this process and its children exit, even after a crash.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ INTERFACE = "eth0"
 SUBNET = "10.213.0"
 SWITCH_ADDRESS = f"{SUBNET}.254"
 BURST_BYTES = 128 << 10
-"""What a limited link lets through at once after a pause: two of the largest packets that TCP hands to a device."""
+"""The burst size of a rate-limited link. It holds two of the largest packets that TCP passes to a device."""
 QUEUE_MS = 50
 """A limited link drops a packet that would wait longer."""
 _CLONE_NEWNET = 0x40000000
@@ -39,7 +39,7 @@ class HostsUnavailable(ProcessError):
 
 
 def unavailable() -> HostsUnavailable | None:
-    """Why `Hosts` cannot be created here, or None if they can."""
+    """Return an error that explains why `Hosts` cannot be created here, or None if they can."""
     try:
         for tool in _PACKAGES:
             _path(tool)
@@ -68,7 +68,7 @@ class Hosts:
             raise problem
         self.count = count
         self._namespaces: list[int] = []
-        """A descriptor for each host, then the switch's."""
+        """The file descriptors of the hosts' namespaces, followed by the descriptor of the switch's namespace."""
         self._limited: set[int] = set()
         self._cuts: set[tuple[int, int]] = set()
         self._losses: dict[int, float] = {}
@@ -97,18 +97,23 @@ class Hosts:
     # --- using the hosts
 
     def address(self, host: int) -> str:
-        """The host's IP address. It is not loopback, so a server needs TLS or `--allow-remote`."""
+        """Return the host's IP address. It is not loopback, so a server needs TLS or `--allow-remote`."""
         return f"{SUBNET}.{host + 1}"
 
     def command(self, host: int | None, command: Sequence[str]) -> list[str]:
-        """A command that runs this one on the host, under the same process id. None: on the switch, which reaches every
-        host and is never cut off."""
+        """Wrap `command` so that it runs on the host, without an intermediate process.
+
+        A `host` of None selects the switch, which can always reach every host.
+        """
         return [_path("nsenter"), f"--net={self._file(host)}", "--", *command]
 
     @contextmanager
     def entered(self, host: int | None = None) -> Iterator[None]:
-        """Move the calling thread to the host (None: the switch) meanwhile. Sockets, threads and processes that it
-        creates stay there. gRPC connects on its own threads, so enter before this process first uses gRPC."""
+        """Move the calling thread to the host, or with None to the switch, for the duration of the context.
+
+        Sockets, threads and processes created in the context stay there. gRPC connects on its own threads, so enter the
+        context before this process first uses gRPC.
+        """
         home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         try:
             _call("setns", self._namespace(host), _CLONE_NEWNET)
@@ -120,7 +125,7 @@ class Hosts:
             os.close(home)
 
     def traffic(self, host: int) -> tuple[int, int]:
-        """The bytes that the host has sent and received so far."""
+        """Return the numbers of bytes that the host has sent and received so far."""
         with self.entered(host), open("/proc/thread-self/net/dev") as file:
             counts = next(line for line in file if f"{INTERFACE}:" in line).partition(":")[2].split()
         return int(counts[8]), int(counts[0])
@@ -169,7 +174,7 @@ class Hosts:
             self._filter(host)
 
     def _filter(self, host: int) -> None:
-        """Replace the host's rules atomically. They drop on arrival, because a sender would be told of its own drop."""
+        """Replace the host's filter rules atomically. The receiver drops packets, so that the sender gets no error."""
         rules = [f"ip saddr {self.address(source)} drop" for source, target in sorted(self._cuts) if target == host]
         if millionths := round(self._losses.get(host, 0) * 1e6):
             rules.append(f"iifname {INTERFACE} numgen random mod 1000000 < {millionths} drop")
@@ -216,14 +221,14 @@ def _path(tool: str) -> str:
 
 
 def _call(name: str, *arguments: int) -> None:
-    """`os.unshare` and `os.setns` need Python 3.12."""
+    """Call a libc function. `os.unshare` and `os.setns` would need Python 3.12."""
     function: Callable[..., int] = getattr(ctypes.CDLL(None, use_errno=True), name)
     if function(*arguments):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _new_namespace() -> int:
-    """A descriptor that keeps a new network namespace alive."""
+    """Create a network namespace, and return a file descriptor that keeps it alive."""
 
     def create() -> int:
         _call("unshare", _CLONE_NEWNET)

@@ -1,7 +1,6 @@
-"""Sends requests to a process of the harness over its Unix socket. Request and answer are a JSON object in a line each.
+"""Sends control requests to a child process over its Unix socket.
 
-Owns the client's side, and the paths of such sockets. Invariant: a request has taken effect when the call returns. Must
-not know: what is requested.
+A request and its response are each one line of JSON. The request has taken effect when the call returns.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from paramserver.processes.errors import ProcessError
 
 ASK_TIMEOUT_S = 10.0
 PATH_BYTES_MAX = 107
-"""Of a Unix socket (sun_path)."""
+"""The maximum length of a Unix socket's path (sun_path)."""
 
 
 class LineClient:
@@ -31,7 +30,7 @@ class LineClient:
         self._what = what
 
     def ask(self, request: dict[str, Any], timeout_s: float = ASK_TIMEOUT_S) -> dict[str, Any]:
-        """The answer. Raises `ProcessError` if there is none, or if it is a refusal."""
+        """Send a request and return the response. Raises `ProcessError` on a rejection or a missing response."""
         try:
             line = self._exchange(json.dumps(request).encode() + b"\n", timeout_s)
         except OSError as error:
@@ -56,7 +55,7 @@ class LineClient:
 
 
 class SocketFolder:
-    """Paths for sockets: in `folder`, or if that makes them too long, in a folder of their own with a short name."""
+    """Provides socket paths in `folder`, or in a temporary directory if these paths would be too long."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self._remove = folder, None
@@ -71,5 +70,5 @@ class SocketFolder:
 
     def close(self) -> None:
         if self._remove is not None:
-            shutil.rmtree(self.folder, ignore_errors=True)  # if this is interrupted, the finalizer completes it
+            shutil.rmtree(self.folder, ignore_errors=True)  # If this is interrupted, the finalizer completes it.
             self._remove.detach()

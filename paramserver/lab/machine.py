@@ -1,4 +1,4 @@
-"""Describes the machine that a figure was measured on. Without its host name, because results are published."""
+"""Describes the machine on which a measurement ran. The host name is omitted, because results are published."""
 
 from __future__ import annotations
 

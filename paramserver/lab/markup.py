@@ -1,7 +1,7 @@
-"""Escapes text for Markdown and HTML. All text that does not come from this code itself must pass one of these.
+"""Escapes untrusted text for Markdown and HTML reports.
 
-Invariant: the result is shown as the text that was passed in. It never makes a heading, picture, cell, element or line.
-For pictures use `paramserver.text.escape`; matplotlib escapes the rest.
+The escaped text is displayed literally, and never creates a heading, image, table cell, element or line break. For
+chart labels, use `paramserver.text.escape` instead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _AT_A_START = re.compile(r"(#{1,6}|[-+=]+|\d{1,9}[.)])(?=\s|$)")
 
 
 def markdown(text: object) -> str:
-    """As a part of a line, or of a cell of a table."""
+    """Escape text for use within a Markdown line or table cell."""
     said = escape(text, None)
     said = _MARKS.sub(lambda found: "\\" + found[0], said)
     said = "".join(_ENTITIES.get(letter, letter) for letter in said)
@@ -30,7 +30,7 @@ def markdown(text: object) -> str:
 
 
 def markdown_code(text: object) -> str:
-    """As code, in a line."""
+    """Format text as inline Markdown code."""
     said = escape(text, None)
     fence = "`" * (1 + max((len(run) for run in re.findall("`+", said)), default=0))
     edge = " " if said.startswith("`") or said.endswith("`") or not said else ""
@@ -38,5 +38,5 @@ def markdown_code(text: object) -> str:
 
 
 def html(text: object) -> str:
-    """As text of an element, or the value of a quoted attribute."""
+    """Escape text for use in an HTML element or a quoted attribute."""
     return _html.escape(escape(text, None))

@@ -1,15 +1,15 @@
-"""Reads what workers recorded while they trained (`paramserver worker --record FILE`), and computes figures from it.
+"""Reads the files that `paramserver worker --record FILE` writes, and computes step rates and stalls from them.
 
-One JSON object a line, each with `event` and `time` (seconds of CLOCK_MONOTONIC, one clock for all processes of a
-machine):
+Each line is a JSON object with `event` and `time`. Times are seconds of CLOCK_MONOTONIC, which all processes of a
+machine share. A "step" event means that every block of that step was applied and acknowledged.
 
     {"event": "start", "time": 1.0, "rank": 0, "pid": 7, "first_step": 0}
-    {"event": "step",  "time": 1.1, "step": 0, "loss": 2.3, "accuracy": null}    acknowledged: every block applied
+    {"event": "step",  "time": 1.1, "step": 0, "loss": 2.3, "accuracy": null}
     {"event": "wait",  "time": 1.2, "why": "group 2 has no leader"}
     {"event": "end",   "time": 9.9, "accuracy": 0.97, "digest": "..."}
 
-Invariants: records survive kill -9, because each line is one write; a last line that was cut off is ignored; a worker
-that was restarted appends to its file. Must not know: processes, faults.
+A record survives kill -9, because each line is written with one system call and a truncated line is ignored. A
+restarted worker appends to its file.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from statistics import median
 from typing import Any
 
 STALL_WINDOW_S = 5.0
-"""How long after a fault a gap still counts as caused by it."""
+"""A gap between steps is attributed to a fault if it begins within this time after the fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ Event = Step | Wait | Start | End
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The events of one rank, over all its starts."""
+    """The events of one rank, across restarts."""
 
     rank: int
     events: tuple[Event, ...]
@@ -85,14 +85,14 @@ class Record:
 
 
 class WholeLines:
-    """Reads whole lines from a file that is being written."""
+    """Reads complete lines from a file that is being written."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._offset = 0
 
     def read(self) -> bytes:
-        """What was written since the last call, up to the end of the last whole line."""
+        """Return the complete lines that were written since the last call."""
         try:
             with self._path.open("rb") as file:
                 file.seek(self._offset)
@@ -111,7 +111,7 @@ class Tail:
         self._lines = WholeLines(path)
 
     def read(self) -> list[Event]:
-        """The events since the last call."""
+        """Return the events that were written since the last call."""
         return list(parse(self._lines.read()))
 
 
@@ -124,7 +124,7 @@ def parse(data: bytes) -> Iterator[Event]:
         try:
             event = _event(json.loads(line))
         except (ValueError, KeyError, TypeError):
-            continue  # the writer was killed in the middle of this line
+            continue  # The writer was killed in the middle of this line.
         if event is not None:
             yield event
 
@@ -143,25 +143,27 @@ def _event(fields: dict[str, Any]) -> Event | None:
     return None
 
 
-# --- figures
+# --- measurements
 
 
 def gaps(record: Record) -> list[tuple[float, float]]:
-    """(from, to) of consecutive completed steps."""
+    """Return the completion times of each pair of consecutive steps."""
     return list(pairwise(step.time_s for step in record.steps))
 
 
 def median_step_s(records: Sequence[Record]) -> float:
-    """The run's median step; 0 without two steps."""
+    """Return the median time between steps, or 0 if there are fewer than two steps."""
     lengths = [end - start for record in records for start, end in gaps(record)]
     return median(lengths) if lengths else 0.0
 
 
 def stall_ms(records: Sequence[Record], fault_s: float, until_s: float | None = None) -> float:
-    """F1 stall: how long a fault stopped training: the longest time between two consecutive completed steps of a
-    worker, less the run's median step. Only gaps count that end after the fault and begin within STALL_WINDOW_S, before
-    `until_s` (when the next thing was done to the cluster). Of several workers the worst counts. NaN if no worker
-    completed a step after the fault."""
+    """Return how long a fault stalled training, in milliseconds (F1 stall).
+
+    The stall is the longest gap between two completed steps of any worker, minus the median gap. A gap counts if it
+    ends after the fault, and begins within STALL_WINDOW_S of it and before `until_s`, the time of the next action on
+    the cluster. The result is NaN if no worker completed a step after the fault.
+    """
     limit_s = fault_s + STALL_WINDOW_S if until_s is None else min(until_s, fault_s + STALL_WINDOW_S)
     lengths = [end - start for record in records for start, end in gaps(record) if end >= fault_s and start <= limit_s]
     if not lengths:
@@ -170,12 +172,12 @@ def stall_ms(records: Sequence[Record], fault_s: float, until_s: float | None = 
 
 
 def steps_between(record: Record, start_s: float, end_s: float) -> int:
-    """Steps completed in [start, end)."""
+    """Return the number of steps completed in [start_s, end_s)."""
     return sum(1 for step in record.steps if start_s <= step.time_s < end_s)
 
 
 def steps_per_s(records: Sequence[Record]) -> float:
-    """The number of steps, in each of which every rank takes part, over the time from the first to the last."""
+    """Return the average step rate from the first step to the last. A step counts once for all ranks."""
     times = [step.time_s for record in records for step in record.steps]
     count = len({step.step for record in records for step in record.steps})
     if count < 2 or max(times) <= min(times):

@@ -1,7 +1,4 @@
-"""CPU seconds and memory of processes, read from /proc, so that no package is needed.
-
-Must not know: what the processes are.
-"""
+"""Reads the CPU time and memory of processes from /proc, without any third-party package."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_s(pids: Iterable[int]) -> float:
-    """User and system time so far, of all threads. A process that has ended counts as 0."""
+    """Return the total user and system time of these processes. A process that has exited counts as 0."""
     return sum(_cpu_ticks(pid) for pid in pids) / _TICKS_PER_S
 
 

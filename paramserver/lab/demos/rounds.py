@@ -1,9 +1,9 @@
-"""The demo in rounds: workers come, die and leave while a model learns, a server is killed, and the weights are made
-again from the list of who took part.
+"""Runs `paramserver demo --rounds`, in which workers join, crash and leave, and a server is killed.
 
-Owns the order of events. Invariants: each event comes when the one before has shown its effect and some rounds have
-followed, never after a certain time; the verdict depends only on what workers and servers say. Must not know: how it is
-shown, which a `Reporter` does.
+In a round, each worker takes many local steps and then exchanges its update once. At the end, the demo replays the
+recorded rounds without servers and compares the weights with those on every server.
+
+Each event waits for the previous one to take effect and for some more rounds, never for a fixed time.
 """
 
 from __future__ import annotations
@@ -32,13 +32,16 @@ from paramserver.processes.patience import Patience
 SERVERS = 3
 POLL_S = 0.02
 ONE_THREAD = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-"""The bits of a product depend on it."""
+"""The rounding of a matrix product depends on the number of BLAS threads."""
 
 
 @dataclass(frozen=True, slots=True)
 class RoundsOptions:
-    """`between`: rounds after each event. `timeout_s`: of the whole. `folder`: where logs and data folders stay (None:
-    temporary, removed when all is well)."""
+    """The options of the demo.
+
+    `between` is the number of rounds after each event, and `timeout_s` limits the entire demo. Without `folder`, logs
+    and data go to a temporary directory that is removed if the demo passes.
+    """
 
     between: int = 8
     seed: int = 1
@@ -50,8 +53,11 @@ class RoundsOptions:
 
 @dataclass(frozen=True, slots=True)
 class Happening:
-    """`what`: "worker_comes", "worker_killed", "worker_leaves", "server_killed". `number`: whose. `round`: the next one
-    then. `waited_ms`: how much longer than usual the longest round after it took."""
+    """An event of the demo.
+
+    `what` is "worker_comes", "worker_killed", "worker_leaves" or "server_killed", and `number` identifies the worker or
+    server. `round` is the round in progress. `waited_ms` is the longest round after the event minus the median round.
+    """
 
     what: str
     number: int
@@ -61,8 +67,11 @@ class Happening:
 
 @dataclass(frozen=True, slots=True)
 class RoundsOutcome:
-    """`digest`: of the weights that the list of rounds gives; `same_bits`: all servers have these. `folder` still
-    exists when the verdict is bad or it was asked for."""
+    """The result of the demo.
+
+    `digest` identifies the replayed weights, and `same_bits` is true if all servers have exactly these weights.
+    `folder` still exists if the demo failed or the user chose the directory.
+    """
 
     rounds: int
     accuracy: float
@@ -85,11 +94,11 @@ class RoundsProgress:
     accuracy: float
     rounds_per_s: float
     workers: tuple[str, ...]
-    """What each is doing."""
+    """The number and state of each worker, such as "2 trains"."""
 
 
 class Reporter(Protocol):
-    """How it is shown."""
+    """Displays the progress of the demo."""
 
     def progress(self, progress: RoundsProgress) -> None: ...
 
@@ -102,14 +111,14 @@ class _Worker:
     process: Child
     lines: WholeLines
     last: Mapping[str, Any] = field(default_factory=dict)
-    """What it said last of a round."""
+    """The worker's latest "round" event."""
     gone: str = ""
     counted: bool = False
-    """Whether a round has had its contribution."""
+    """Whether any round has included this worker's contribution."""
 
 
 def run_rounds_demo(options: RoundsOptions, reporter: Reporter) -> RoundsOutcome:
-    """Raises ProcessError."""
+    """Run the demo. Raises ProcessError if a process fails or times out."""
     folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
     try:
         reporter.event("starting 3 servers and 2 workers on this machine")
@@ -131,7 +140,7 @@ class _Run:
         self._cluster, self._options, self._reporter = cluster, options, reporter
         self._workers: dict[int, _Worker] = {}
         self._ended: dict[int, float] = {}
-        """When each round was first seen to have ended, by the version that it gave."""
+        """The earliest time at which a worker finished each round, keyed by the resulting version."""
         self._patience = Patience(options.timeout_s)
         self._happened: list[tuple[str, int, int, float]] = []
 
@@ -148,7 +157,7 @@ class _Run:
         self._leaves(2)
         return self._judged()
 
-    # --- what happens
+    # --- events
 
     def _start(self) -> _Worker:
         number = len(self._workers) + 1
@@ -201,7 +210,7 @@ class _Run:
     def _happens(self, what: str, number: int) -> None:
         self._happened.append((what, number, self._round, time.monotonic()))
 
-    # --- looking
+    # --- progress
 
     @property
     def _round(self) -> int:
@@ -253,11 +262,11 @@ class _Run:
 
     @property
     def _newest(self) -> Mapping[str, Any]:
-        """What was said of the latest round."""
+        """The most recent "round" event of any worker."""
         said = (one.last for one in self._workers.values() if one.last)
         return max(said, key=lambda one: one["round"], default={})
 
-    # --- the end
+    # --- verdict
 
     def _judged(self) -> RoundsOutcome:
         for worker in self._workers.values():
@@ -275,7 +284,7 @@ class _Run:
         if replaying.wait(max(1.0, self._patience.left_s)):
             raise ProcessError("the replay failed", replaying.last_words())
         again = json.loads(replaying.output().splitlines()[-1])
-        self._cluster.await_ready(self._cluster.servers)  # the one that was killed may still be reading its log
+        self._cluster.await_ready(self._cluster.servers)  # The killed server may still be replaying its log.
         on_servers = _digests(read_final(self._cluster, MODEL, self._round))
         accuracy = self._newest["accuracy"]
         problems = [
@@ -309,7 +318,7 @@ class _Run:
 
 
 def _digests(final: FinalState) -> dict[int, str]:
-    """Of all weights, by server."""
+    """Return the digest of all weights on each server."""
     blocks = [final.blocks[key] for key in sorted(final.blocks, key=lambda key: key.block)]
     nodes = sorted({node for copies in blocks for node in copies})
     missing = Replica(0, "", b"")

@@ -1,8 +1,8 @@
-"""A worker of `paramserver demo --rounds`, by the public API alone: it joins, takes local steps on handwritten digits,
-contributes, and leaves when it gets SIGTERM. With --replay it makes the weights again from a list of rounds.
+"""Runs one worker of `paramserver demo --rounds`, using only the public API.
 
-Prints JSON lines. Invariant: what a member contributes is a function of (weights, seed, round, member). Must not know:
-who else is there, what is done to servers.
+The worker joins, and then alternates local steps on handwritten digits with contributing its update. It leaves on
+SIGTERM, and prints its progress as JSON lines. With --replay, it recomputes the weights from a list of rounds instead.
+This works because a contribution depends only on the weights, the seed, the round and the member.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ CALL_S = 300.0
 
 
 class Digits:
-    """The bundled network on the bundled images."""
+    """Trains and evaluates the bundled network on the digits data set."""
 
     def __init__(self, seed: int) -> None:
         self._config = TrainConfig(

@@ -1,9 +1,7 @@
-"""The demo: train on real digits, kill a leader and a worker in the middle, and compare the bits with an undisturbed
-run.
+"""Runs `paramserver demo`, which kills a leader and a worker during training on handwritten digits.
 
-Owns the order of events. Invariants: a fault is injected when training has reached a certain step, never after a
-certain time; the verdict depends only on what is read from the servers and from the workers' records. Must not know:
-how it is shown, which a `Reporter` does.
+The demo then trains again without faults and checks that the weights are bit-identical. Each fault is injected at a
+given step, never at a fixed time. The verdict depends only on the servers' state and the workers' records.
 """
 
 from __future__ import annotations
@@ -36,9 +34,16 @@ FAULTED, REFERENCE, ONLY = "run 1 of 2", "run 2 of 2", "training"
 
 @dataclass(frozen=True, slots=True)
 class DemoOptions:
-    """`model`: the network of `paramserver worker --model`. `margin`: steps that must lie before and after each fault.
-    `timeout_s`: of one of the two runs. `codec`: of gradients, of weights that come back, and of sums in the log.
-    `folder`: where logs, records and data folders stay (None: temporary, removed when all is well)."""
+    """The options of the demo.
+
+    Attributes:
+        margin: The number of steps required before and after each fault.
+        timeout_s: The time limit for each run.
+        folder: The directory for logs, records and server data. None uses a temporary directory, which is removed if
+            the demo passes.
+        model: The network, as in `paramserver worker --model`.
+        codec: The encoding of gradients, of returned weights and of the sums in the log.
+    """
 
     steps: int = 600
     margin: int = 100
@@ -76,14 +81,14 @@ class DemoOptions:
 
     @property
     def plan(self) -> KillSchedule:
-        """Faults at multiples of a fifth of the run, so that more than a fifth lies before and after each."""
+        """The schedule of the kills, which leaves at least a fifth of the run before and after each."""
         fifth = self.steps // 5
         return KillSchedule(kill_leader=fifth + 2, restart_server=2 * fifth, kill_worker=3 * fifth + 2)
 
 
 @dataclass(frozen=True, slots=True)
 class KillSchedule:
-    """How many steps the slowest worker has completed when something is done."""
+    """The number of steps that the slowest worker must have completed before each action."""
 
     kill_leader: int
     restart_server: int
@@ -92,7 +97,7 @@ class KillSchedule:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a run is. `leading`: servers that lead a part of the model; `down`: those that were killed."""
+    """The state of a run. `leading` lists the servers that lead a data group, and `down` those that were killed."""
 
     run: str
     step: int
@@ -106,17 +111,17 @@ class Progress:
 
 
 class Reporter(Protocol):
-    """How a run is shown."""
+    """Displays the progress of the demo."""
 
     def begins(self, run: str, steps: int) -> None:
-        """Its servers are about to be started, which takes a moment."""
+        """Report that the servers of a run are about to start."""
 
     def ready(self, run: str, cluster: Cluster) -> None: ...
 
     def progress(self, progress: Progress) -> None: ...
 
     def event(self, run: str, text: str) -> None:
-        """Something happened: a fault, a new leader, a worker that waits."""
+        """Report an event, such as a fault, a new leader or a waiting worker."""
 
     def ended(self, run: str, result: RunResult) -> None: ...
 
@@ -142,8 +147,11 @@ class Silent:
 
 @dataclass(frozen=True, slots=True)
 class DemoOutcome:
-    """Both runs and what they prove. `folder` still exists when the verdict is bad or it was asked for.
-    Asynchronous training has no `reference`, because no two of its runs are equal."""
+    """The results of both runs, and the verdict.
+
+    `folder` still exists if the demo failed or the user chose the directory. Asynchronous training has no `reference`
+    run, because its results depend on timing.
+    """
 
     verdict: Verdict
     faulted: RunResult
@@ -156,8 +164,10 @@ def run_demo(
     reporter: Reporter | None = None,
     tamper: Callable[[RunResult], RunResult] | None = None,
 ) -> DemoOutcome:
-    """Both runs, one after the other. `tamper` may change the result of the first before it is judged. With it a test
-    shows that a single wrong bit is noticed."""
+    """Train with faults and then without, and compare the results.
+
+    `tamper` may modify the first result before the comparison. A test uses it to show that one wrong bit is detected.
+    """
     reporter = reporter or Silent()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
     try:
@@ -183,7 +193,7 @@ def conclude(
     folder: Path,
     tamper: Callable[[RunResult], RunResult] | None = None,
 ) -> DemoOutcome:
-    """The verdict on the two results, from which the exit code follows."""
+    """Compare the results of the two runs, and return the outcome."""
     if tamper is not None:
         faulted = tamper(faulted)
     requirements = Requirements(
@@ -197,7 +207,7 @@ def conclude(
 
 
 def train(options: DemoOptions, plan: KillSchedule | None, folder: Path, run: str, reporter: Reporter) -> RunResult:
-    """One run of three servers and two workers; faults by `plan`."""
+    """Train once with three servers and two workers, and inject the faults of `plan`, if any."""
     reporter.begins(run, options.steps)
     with Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags)) as cluster:
         reporter.ready(run, cluster)
@@ -205,7 +215,7 @@ def train(options: DemoOptions, plan: KillSchedule | None, folder: Path, run: st
         watch.start_workers()
         faults = _inject(watch, plan) if plan is not None else ()
         watch.until_ended()
-        cluster.await_ready(cluster.servers)  # the one that was killed may still be reading its log
+        cluster.await_ready(cluster.servers)  # The killed server may still be replaying its log.
         final = read_final(cluster, MODEL_NAME, options.steps * (WORKERS if options.asynchronous else 1))
         some = tuple(records.read(worker.record, rank) for rank, worker in sorted(cluster.workers.items()))
         result = RunResult(some, final, faults)
@@ -220,7 +230,7 @@ def _inject(watch: _Watch, plan: KillSchedule) -> tuple[Fault, ...]:
     watch.say(f"kill -9 of server {leader}, a leader that is handling updates")
     killed_s = cluster.kill(leader)
     watch.until_new_leader(group, leader)
-    # On a busy machine the kill may come late: some steps must still be made without that server.
+    # On a busy machine the kill may come late, but some steps must still complete while the server is down.
     watch.until_step(max(plan.restart_server, watch.steps_now() + 2))
     watch.say(f"restarting server {leader}")
     restarted_s = time.monotonic()
@@ -245,11 +255,11 @@ class _Rank:
     accuracy: float | None = None
     times: list[float] = field(default_factory=list)
     restarting: bool = False
-    """It was killed and started again, and has completed no step since."""
+    """Whether the worker was restarted and has not completed a step since."""
 
 
 class _Watch:
-    """Follows the workers' records and the leaders of a run, and tells the reporter."""
+    """Follows the workers' records and the leaders during a run, and passes them to the reporter."""
 
     def __init__(self, cluster: Cluster, options: DemoOptions, run: str, reporter: Reporter) -> None:
         self.cluster = cluster
@@ -260,7 +270,7 @@ class _Watch:
         self._leading: frozenset[int] = frozenset()
         self._leaders_asked_s = 0.0
         self._waiting = ""
-        """What a worker waits for, while it says that it waits."""
+        """The reason why a worker is waiting, or "" if none is."""
         self._patience = Patience(options.timeout_s)
 
     def start_workers(self) -> None:
@@ -279,14 +289,14 @@ class _Watch:
             self._ranks[rank] = _Rank(process, Tail(process.record))
 
     def worker_to_kill(self) -> int:
-        """In asynchronous training the slowest, because another may have finished."""
+        """Return the rank to kill. In asynchronous training it is the slowest, because the other may have finished."""
         return min(self._ranks, key=lambda rank: self._ranks[rank].step) if self._options.asynchronous else WORKERS - 1
 
     def restart_worker(self, number: int) -> tuple[float, float]:
-        """When it was killed, and when it was started again."""
+        """Kill and restart a worker, and return the times of both actions."""
         rank = self._ranks[number]
         killed_s = rank.process.kill()
-        self._read(number, rank)  # what it wrote before its end
+        self._read(number, rank)  # Read the events that it wrote before the kill.
         rank.restarting = True
         restarted_s = time.monotonic()
         rank.process.start()
@@ -297,7 +307,7 @@ class _Watch:
 
     @property
     def step(self) -> int:
-        """Steps completed by the slowest worker."""
+        """The number of steps that the slowest worker has completed."""
         return min(rank.step + 1 for rank in self._ranks.values())
 
     def steps_now(self) -> int:
@@ -318,7 +328,7 @@ class _Watch:
         self.cluster.await_workers(1.0)
 
     def data_leader(self) -> tuple[int, int]:
-        """The first group that has blocks of the model, and its leader."""
+        """Return the first group that stores blocks of the model, and its leader."""
         model = find_model(self.cluster.statuses(timeout_s=self._options.timeout_s), MODEL_NAME)
         group = min(shard.group for shard in model.shards if shard.group != CATALOGUE_GROUP and shard.blocks)
         return group, self.cluster.leader_of(group)
@@ -333,7 +343,7 @@ class _Watch:
                 return
             self._look()
 
-    # --- one look
+    # --- polling
 
     def _look(self) -> bool:
         """Read new events, show them, and wait a moment. Returns False when all workers have ended."""
@@ -376,7 +386,7 @@ class _Watch:
                     self.say(f"worker {number} waits for {why}")
 
     def _why(self, waiting: int) -> str:
-        """What that worker waits for, as this module knows it: the worker can only say which blocks are missing."""
+        """Return why a worker is waiting. The worker itself only knows which blocks are missing."""
         for number, rank in self._ranks.items():
             if number != waiting and self._options.mode != "asp" and (rank.restarting or rank.step < 0):
                 return f"worker {number}, which is starting"

@@ -1,8 +1,7 @@
-"""The demo of embedding tables: a click model trains through a killed server and a killed worker, and then again
-without failures. Every replica must end with the same digests in both runs.
+"""Runs `paramserver demo --tables`, which trains a click model with an embedding table twice.
 
-The workers may only advance to the step in a gate file, so each kill happens during training however slow the machine
-is. Must not know: how the demo is shown.
+In the first run, a server and a worker are killed. Every replica must end with the same digests in both runs. The
+workers may only advance to the step written in a gate file, so each kill happens during training on any machine.
 """
 
 from __future__ import annotations
@@ -32,12 +31,15 @@ from paramserver.wire.table_usage import TableUsage, totals
 ACCURACY_MIN = 0.75
 
 Digests = Mapping[tuple[int, int], str]
-"""By block and node. Each group's part of the table is a block."""
+"""The digest for each (block, node). Each group's part of the table counts as one block."""
 
 
 @dataclass(frozen=True, slots=True)
 class TablesOptions:
-    """`timeout_s`: for each run. `folder` None: a temporary directory, which is removed if the demo passes."""
+    """The options of the demo.
+
+    `timeout_s` limits each run. Without `folder`, the demo uses a temporary directory and removes it if it passes.
+    """
 
     steps: int = 600
     seed: int = 1
@@ -49,7 +51,7 @@ class TablesOptions:
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """`what`: "server" or "worker". `stall_ms`: the longest time between two steps until the next kill."""
+    """A killed "server" or "worker". `stall_ms` is the longest time between two steps before the next kill."""
 
     what: str
     number: int
@@ -59,7 +61,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Trained:
-    """`ends`: the last line of each worker."""
+    """The result of one run. `ends` holds the final event of each worker."""
 
     ends: tuple[Mapping[str, Any], ...]
     digests: Digests
@@ -69,7 +71,7 @@ class Trained:
 
 @dataclass(frozen=True, slots=True)
 class TablesOutcome:
-    """`baseline`: the accuracy of always predicting the more frequent outcome."""
+    """The result of the demo. `baseline` is the accuracy of always predicting the more frequent outcome."""
 
     steps: int
     accuracy: float
@@ -89,7 +91,7 @@ class Reporter(Protocol):
 
 
 def run_tables_demo(options: TablesOptions, reporter: Reporter) -> TablesOutcome:
-    """Raises ProcessError."""
+    """Run the demo. Raises ProcessError if a process fails or times out."""
     folder = options.folder or Path(tempfile.mkdtemp(prefix="paramserver-demo-"))
     try:
         reporter.event(f"starting {SERVERS} servers and {RANKS} workers on this machine")
@@ -143,7 +145,7 @@ class _Run:
         self._workers: dict[int, tuple[Child, WholeLines]] = {}
         self._ends: dict[int, Mapping[str, Any]] = {}
         self._times: list[float] = []
-        """When rank 0, which is never killed, completed each step."""
+        """The times at which rank 0, which is never killed, completed each step."""
 
     def train(self, *, kills: bool) -> Trained:
         cluster, steps, killed = self._cluster, self._options.steps, []

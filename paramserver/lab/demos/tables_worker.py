@@ -30,7 +30,7 @@ Array = npt.NDArray[Any]
 
 
 def examples(random: np.random.Generator, count: int) -> tuple[Array, Array]:
-    """Keys of shape (count, FIELDS) with a long tail, and clicks. Every key has a hidden effect on the odds."""
+    """Return long-tailed keys of shape (count, FIELDS), and clicks. Each key has a hidden effect on the odds."""
     keys = random.zipf(1.3, (count, FIELDS)) % 2**40 + (np.arange(FIELDS) << 40)
     effects = (hashed(keys + 1) % np.uint64(1001)).reshape(keys.shape) / 500 - 1
     return keys, effects.sum(axis=1) + random.logistic(0, 0.2, count) > 0

@@ -1,15 +1,14 @@
-"""Judges a run with faults by comparing it with one of the same seed without.
+"""Checks a training run with faults against a reference run that has the same seed and no faults.
 
-Owns the counting. Invariants: it uses no clock, process or network, so that a test can pass it a corrupted result;
-anything that is missing counts against the run; a fault without load before, during and after it makes the run invalid.
+- An update to a block is lost if it was acknowledged, but some replica's final version does not include it.
+- An update is duplicated if some replica's version exceeds the number of pushed steps. If an update was applied twice
+  without raising the version, the weights differ from the reference instead.
+- The runs are bit-identical if all replicas of each block have the same version, digest and bytes in both runs.
 
-* lost: acknowledged (block, step) updates that a final version does not cover, on the worst replica.
-* duplicated: updates that a replica has beyond the steps that were pushed, on the worst replica of each block. An
-  update that was applied twice without counting as a version shows in the bits, which then differ from the reference's.
-* bit-identical: every replica of every block of both runs has one version, one digest and the same weights, byte by
-  byte.
+A run is invalid unless training was in progress before, during and after each fault. Missing data counts against the
+run. An asynchronous run has no reference, so each push counts as one update and replicas are compared with each other.
 
-An asynchronous run has no reference. Each push is an update of its own, and replicas are compared with each other.
+This module does no I/O, so a test can pass it a corrupted result.
 """
 
 from __future__ import annotations
@@ -30,8 +29,11 @@ DIFFERENCES_SHOWN_MAX = 8
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What was done to the cluster. `node`: a server's number, or for a killed worker its rank. `restored_s`: when the
-    process was started again. `until_s`: when the next thing was done to the cluster; None: nothing after it."""
+    """An injected fault.
+
+    `node` is a server's number or a worker's rank. The process was killed at `at_s` and restarted at `restored_s`.
+    `until_s` is the time of the next action on the cluster, or None if there was none.
+    """
 
     kind: str
     node: int
@@ -43,7 +45,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """One run: what its workers recorded, and what the servers have at the end."""
+    """The workers' records and the servers' final state from one run."""
 
     records: tuple[Record, ...]
     final: FinalState
@@ -52,7 +54,7 @@ class RunResult:
 
 @dataclass(frozen=True, slots=True)
 class Requirements:
-    """`steps` each rank had to make; `margin` steps before and after each fault; `replicas` of each block."""
+    """The requirements of a run: `steps` per rank, `margin` steps around each fault, and `replicas` per block."""
 
     steps: int
     margin: int
@@ -78,7 +80,7 @@ class Verdict:
     duplicated: int
     bit_identical: bool
     problems: tuple[str, ...]
-    """Why the run failed or proves nothing; empty when all is well."""
+    """The reasons why the run failed or is inconclusive. It is empty if the run passed."""
 
     @property
     def passed(self) -> bool:
@@ -89,7 +91,7 @@ class Verdict:
         return 0 if self.passed else 1
 
     def as_json(self) -> dict[str, Any]:
-        """Exactly the documented keys. A figure without a value is null."""
+        """Return exactly the documented JSON keys. A missing value is null."""
         return {
             "accuracy": _finite(self.accuracy, 4),
             "steps": self.steps,
@@ -115,7 +117,7 @@ def judge(faulted: RunResult, reference: RunResult | None, requirements: Require
     problems = [*invalid(faulted, requirements)]
     if steps != requirements.steps:
         problems.append(f"{steps} steps were made, not {requirements.steps}")
-    if not accuracy >= requirements.accuracy_min:  # NaN is not enough either
+    if not accuracy >= requirements.accuracy_min:  # This comparison also fails for NaN.
         problems.append(f"accuracy {accuracy:.2%} is below {requirements.accuracy_min:.0%}")
     if lost:
         problems.append(f"{lost} acknowledged updates are lost")
@@ -126,7 +128,7 @@ def judge(faulted: RunResult, reference: RunResult | None, requirements: Require
         more = [f"... and {len(differences) - len(shown)} more differences"] if len(differences) > len(shown) else []
         what = "from the run without faults" if reference else "between replicas"
         problems += [f"the final state differs {what}", *shown, *more]
-    runs = (faulted, reference) if reference else ()  # asynchronous workers end at different times
+    runs = (faulted, reference) if reference else ()  # Asynchronous workers finish at different versions.
     digests = {record.end.digest for run in runs for record in run.records if record.end is not None}
     if len(digests) > 1:
         problems.append(f"workers ended with {len(digests)} different model digests")
@@ -143,7 +145,7 @@ def judge(faulted: RunResult, reference: RunResult | None, requirements: Require
 
 
 def compare(one: FinalState, other: FinalState, requirements: Requirements) -> list[str]:
-    """All differences between the replicas of both runs; empty when every bit is the same."""
+    """Return all differences between the replicas of both runs. The list is empty if they are bit-identical."""
     differences = []
     if not one.blocks:
         return ["no replica holds any block"]
@@ -159,7 +161,7 @@ def compare(one: FinalState, other: FinalState, requirements: Requirements) -> l
                 differences.append(
                     f"{name}, run {run}: {len(state.blocks.get(key, {}))} replicas of {requirements.replicas}"
                 )
-        first = copies[-1][2]  # of the reference, where it has one
+        first = copies[-1][2]  # This copy is from the reference run, if that has the block.
         for run, node, copy in copies:
             if copy.version != first.version:
                 differences.append(f"{name} on node {node}, run {run}: version {copy.version}, not {first.version}")
@@ -190,23 +192,26 @@ def count_duplicated(run: RunResult) -> int:
 
 
 def _miscounted(run: RunResult) -> tuple[int, int]:
-    """Lost and duplicated updates of an asynchronous run, in which a block's version counts the pushes of all ranks."""
+    """Return the lost and duplicated updates of an asynchronous run, where a version counts all ranks' pushes."""
     pushed = sum(record.last_step + 1 for record in run.records)
     versions = [[copy.version for copy in copies.values()] for copies in run.final.blocks.values()] or [[0]]
     return sum(max(0, pushed - min(one)) for one in versions), sum(max(0, max(one) - pushed) for one in versions)
 
 
 def _stall_ms(run: RunResult, fault: Fault, requirements: Requirements) -> float:
-    """In ASP, training continues without a killed worker, so its own restart is no stall."""
+    """Return the stall of a fault. In ASP mode a killed worker is ignored, because training continues without it."""
     if requirements.mode == "asp" and fault.kind == KILL_WORKER:
         others = [record for record in run.records if record.rank != fault.node]
-        return max(0.0, records.stall_ms(others, fault.at_s, fault.until_s))  # NaN, if they have finished, gives 0
+        # If the other workers have already finished, the stall is NaN, and `max` returns 0.
+        return max(0.0, records.stall_ms(others, fault.at_s, fault.until_s))
     return records.stall_ms(run.records, fault.at_s, fault.until_s)
 
 
 def invalid(run: RunResult, requirements: Requirements) -> list[str]:
-    """Why the run does not count: for each fault there must be enough load before, during and after it. In ASP, the
-    load of any one worker suffices, because a faster worker may finish early."""
+    """Return the reasons why the run is inconclusive: too few steps before, during or after a fault.
+
+    In ASP mode the steps of any one worker suffice, because a faster worker may finish early.
+    """
     problems = []
     of_workers = max if requirements.mode == "asp" else min
     for number, fault in enumerate(run.faults):
@@ -225,8 +230,11 @@ def invalid(run: RunResult, requirements: Requirements) -> list[str]:
 
 
 def _load_during(run: RunResult, fault: Fault, requirements: Requirements) -> bool:
-    """Whether there was load during the fault. With a dead server: steps were completed while it was down. With a dead
-    worker no step can be completed; then the others must have completed steps before and after its death."""
+    """Return whether training was in progress during the fault.
+
+    For a killed server, steps must have completed while it was down. A killed worker blocks all synchronous steps, so
+    the other workers must have completed steps before and after the kill.
+    """
     if requirements.mode == "asp":
         until_s = fault.restored_s if fault.kind == KILL_LEADER else math.inf
         return any(records.steps_between(record, fault.at_s, until_s) > 0 for record in run.records)
@@ -241,7 +249,7 @@ def _load_during(run: RunResult, fault: Fault, requirements: Requirements) -> bo
 
 
 def _accuracy(some: Sequence[Record]) -> float:
-    """The lowest accuracy that a worker ended with; NaN if one did not end."""
+    """Return the lowest final accuracy of any worker, or NaN if a worker did not finish."""
     found = [record.end.accuracy if record.end is not None else None for record in some]
     known = [accuracy for accuracy in found if accuracy is not None]
     return min(known) if found and len(known) == len(found) else math.nan

@@ -1,5 +1,7 @@
-"""Faults of the network, on real sockets between the processes of a `lab.Cluster`.
+"""Injects network faults between the servers of a `Cluster`, through a TCP proxy.
 
-`conditions`: what may be wrong with one direction of a link. `flow`, `connection`, `proxy`: the process that forwards
-(`python -m paramserver.lab.links`). `reactor`: its loop. `control`: the harness's end, and what a network can suffer.
+- `control` is the interface that tests and chaos runs use.
+- `conditions` defines the faults of one direction of a link.
+- `proxy` is the proxy process. It uses a `connection` per TCP connection, and a `flow` per direction.
+- `reactor` is the proxy's event loop.
 """

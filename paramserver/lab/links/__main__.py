@@ -1,4 +1,4 @@
-"""`python -m paramserver.lab.links`: the proxy's process."""
+"""Starts the proxy process, as `python -m paramserver.lab.links`."""
 
 from paramserver.lab.links.proxy import main
 

@@ -1,14 +1,13 @@
-"""What may be wrong with one direction of a link, and what stands on TCP for faults below it.
+"""Defines `Condition`, the set of faults on one direction of a proxied link.
 
-Owns `Condition`, its limits and its form on the control socket. Must not know: sockets.
+TCP hides lost and duplicated packets from applications, so the proxy emulates their visible effects:
 
-What the stand-ins stand for. TCP hides loss and duplication from those who use it; what shows through is imitated:
-* `loss`: a lost segment shows as a wait for its retransmission, which holds back everything behind it, and after too
-  many in a row as a broken connection. A chunk that is read is "lost" with that probability, again and again: each
-  loss waits twice as long as the one before, from RETRANSMIT_MS; LOSSES_MAX in a row break the connection.
-* `duplicate`: TCP throws copies away. What can be seen twice is a message whose sender never learned that it arrived:
-  the chunk is delivered, then the connection breaks, and who sent it connects and sends again. Drawn with that
-  probability for a chunk, at most once in DUPLICATE_EVERY_MS a connection, or nothing would ever get through.
+- `loss` is the probability that a chunk of bytes is lost, on each attempt to send it. A loss delays the chunk and all
+  later bytes by RETRANSMIT_MS, doubled for each further loss. For example, three losses add 200 + 400 + 800 ms.
+  LOSSES_MAX losses in a row break the connection.
+- `duplicate` is the probability that a chunk is delivered and the connection then breaks. The sender reconnects and
+  sends its message again, so the receiver sees it twice. Each connection draws at most once per DUPLICATE_EVERY_MS, so
+  that some traffic still gets through.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ CLOG = "clog"
 MODES = (CLEAR, DROP, BLACK_HOLE, RESET, CLOG)
 
 RETRANSMIT_MS = 200
-"""The least time Linux waits before it sends a segment again."""
+"""The minimum time that Linux waits before it retransmits a segment."""
 LOSSES_MAX = 5
 DUPLICATE_EVERY_MS = 250
 MS_MAX = 600_000.0
@@ -35,20 +34,24 @@ RATE_MIN, RATE_MAX = 1.0, 1e12
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Condition:
-    """Of one direction. Without arguments: nothing is wrong."""
+    """The faults on one direction of a link. The default is a healthy link."""
 
     mode: str = CLEAR
-    """drop: packets vanish, as behind a wall: connections stay, new ones get no answer, and what was not delivered is
-    delivered when the link heals, as TCP sends it again. black_hole: bytes are taken and lost; connections that lost
-    some are reset when the link heals. reset: connections are reset and refused. clog: established connections take
-    nothing more from their senders, so that these feel back-pressure; new ones are accepted."""
+    """One of MODES.
+
+    - drop: Packets vanish, as with a firewall. Connections stay open, new ones get no response, and pending bytes
+      arrive when the link heals.
+    - black_hole: Bytes are read and discarded. Connections that lost bytes are reset when the link heals.
+    - reset: Existing and new connections are reset.
+    - clog: The proxy accepts connections but stops reading, so senders experience back-pressure.
+    """
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
-    """Evenly, as much more or less than `delay_ms`; bytes stay in order."""
+    """The delay varies uniformly by up to this much in either direction. Bytes stay in order."""
     loss: float = 0.0
     duplicate: float = 0.0
     bytes_per_s: float = 0.0
-    """0: no limit."""
+    """The rate limit, or 0 for no limit."""
 
     def __post_init__(self) -> None:
         problems = self.problems()
@@ -72,12 +75,12 @@ class Condition:
 
     @property
     def passes(self) -> bool:
-        """Packets get to the other side."""
+        """Whether packets reach the other side, so that a connection can be established."""
         return self.mode in (CLEAR, CLOG)
 
     @property
     def shaped(self) -> bool:
-        """What is forwarded is looked at; else it goes from socket to socket in the kernel."""
+        """Whether the proxy must delay or disturb the bytes. Otherwise, the kernel copies them between the sockets."""
         return bool(self.delay_ms or self.jitter_ms or self.loss or self.duplicate or self.bytes_per_s)
 
     def as_dict(self) -> dict[str, Any]:

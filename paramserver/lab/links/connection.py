@@ -1,8 +1,7 @@
-"""One connection through the proxy: who dialled, who is dialled for it, and the two flows between them.
+"""Forwards one TCP connection through the proxy, with a `Flow` for each direction.
 
-Invariants: the other side is dialled only while packets pass both ways; a reset or an end of one side reaches the other
-as what it is, and at once where nothing is wrong; descriptors are closed exactly once. Must not know: other
-connections, the control socket.
+The proxy connects to the target only while packets pass in both directions. A reset is forwarded as a reset, and an
+orderly close as a close. Each socket is closed exactly once. All code runs on the reactor's thread.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from paramserver.lab.links.reactor import READ, WRITE, Reactor
 
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 DRAIN_S = 5.0
-"""How long the receiver of a connection that was cut behind its last byte gets to close it, too."""
+"""How long the proxy waits for the receiver to close its side after `_cut`."""
 DRAIN_BYTES = 1 << 16
 
 
 class Connection:
-    """`near` was accepted from the one who dialled. `gone(self)` once, at the end."""
+    """A proxied connection. `near` is the accepted socket. `gone(self)` is called once, when the connection closes."""
 
     def __init__(
         self,
@@ -66,10 +65,10 @@ class Connection:
     def _other(self, flow: Flow) -> Flow:
         return self.back if flow is self.forth else self.forth
 
-    # --- life
+    # --- setup
 
     def start(self) -> None:
-        """Dial, if packets pass; else that waits until they do."""
+        """Connect to the target. If packets cannot pass yet, do nothing, because `change` calls this again."""
         if self._closed or self._far is not None:
             return
         if RESET in (self.forth.condition.mode, self.back.condition.mode):
@@ -110,7 +109,7 @@ class Connection:
     # --- readiness
 
     def _look(self) -> None:
-        """Watch for what the flows want now."""
+        """Register for the socket events that the two flows currently need."""
         if self._closed or self._draining or self._far is None or self._dialling:
             return
         forth, back = self.forth, self.back
@@ -134,21 +133,21 @@ class Connection:
             out.readable()
         self._look()
 
-    # --- ends
+    # --- closing
 
     def _ended(self) -> None:
         if self.forth.over and self.back.over:
             self._close()
 
     def reset(self) -> None:
-        """Both sides get a reset."""
+        """Reset both sides of the connection."""
         for end in (self._near, self._far):
             if end is not None and end.fileno() >= 0:
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
         self._close()
 
     def _cut(self, source: socket.socket | None, target: socket.socket | None) -> None:
-        """The source is reset; the target keeps what it got, and its side ends in order."""
+        """Reset the source's side, and close the target's side in order, so that it keeps the bytes it received."""
         if self._closed or source is None or target is None:
             return
         self._draining = True

@@ -1,15 +1,14 @@
-"""The harness's end of the links, and what a network can suffer.
+"""Starts the network proxy of a cluster, and injects faults into its links.
 
-    links.between(1, 2).delay(20, jitter_ms=5)     # what 1 sends to 2
-    links.both(1, 2).cut("black_hole")             # both ways
-    links.isolate(3)                               # 3 and the others
-    links.bridge(1, 2)                             # 1 and 2 see everybody else, not each other
+    links.between(1, 2).delay(20, jitter_ms=5)     # delay the traffic from 1 to 2
+    links.both(1, 2).cut("black_hole")             # discard the traffic in both directions
+    links.isolate(3)                               # cut 3 off from all other nodes
+    links.bridge(1, 2)                             # cut only the link between 1 and 2
     links.heal()
 
-Owns the proxy's process, its ports and the addresses at which nodes dial each other. Invariants: a call returns when
-the fault is in force; acts on one link add up until it is healed; what flows from 1 to 2 is meant by (1, 2), whoever
-dialled. Nodes that come later have links from the start, up to SPARE_NODES of them. Must not know: what goes over the
-links, plans of faults.
+Each call returns when the fault is in effect. Faults on a link accumulate until it is healed. The pair (1, 2) means the
+bytes from node 1 to node 2, regardless of which node opened the connection. Links for nodes that may join later are
+created at the start.
 """
 
 from __future__ import annotations
@@ -32,39 +31,39 @@ Start: TypeAlias = Callable[[str, list[str]], Child]
 
 @dataclass(frozen=True, slots=True)
 class LinkCount:
-    """Of one direction, since the proxy was started."""
+    """The traffic counters of one direction, since the proxy started."""
 
     bytes: int
-    """Delivered from the first to the second."""
+    """The number of bytes delivered from the first node to the second."""
     opened: int
-    """Connections that the first dialled."""
+    """The number of connections that the first node has opened."""
     open: int
 
 
 class Link:
-    """One or more directions, treated alike."""
+    """One or more directed links, to which each method applies the same fault."""
 
     def __init__(self, links: Links, pairs: Collection[Pair]) -> None:
         self._links = links
         self.pairs = tuple(pairs)
 
     def cut(self, mode: str = DROP) -> None:
-        """drop, black_hole or reset: see `Condition.mode`."""
+        """Cut the links. `mode` is "drop", "black_hole" or "reset" (see `Condition.mode`)."""
         self._change(mode=mode)
 
     def clog(self) -> None:
-        """Nothing more is taken from the senders: back-pressure."""
+        """Stop reading from the senders, so that they experience back-pressure."""
         self._change(mode=CLOG)
 
     def delay(self, ms: float, jitter_ms: float = 0.0) -> None:
         self._change(delay_ms=ms, jitter_ms=jitter_ms)
 
     def loss(self, p: float) -> None:
-        """A stand-in: see `conditions`."""
+        """Emulate packet loss with probability `p` (see `conditions`)."""
         self._change(loss=p)
 
     def duplicate(self, p: float) -> None:
-        """A stand-in: see `conditions`."""
+        """Emulate duplicated messages with probability `p` (see `conditions`)."""
         self._change(duplicate=p)
 
     def rate_limit(self, bytes_per_s: float) -> None:
@@ -78,8 +77,11 @@ class Link:
 
 
 class Links:
-    """Of a cluster whose nodes listen at `addresses`, for each other at `peer_addresses` too; those of nodes that may
-    come later included. `start` starts the process; `seed`: of the proxy's draws."""
+    """The proxied links between all nodes of a cluster, including nodes that may join later.
+
+    Nodes listen on `addresses`, and for other servers also on `peer_addresses`. `start` launches the proxy process, and
+    `seed` is its random seed.
+    """
 
     def __init__(
         self,
@@ -111,7 +113,7 @@ class Links:
     # --- the process
 
     def dial(self, node: int) -> dict[str, str]:
-        """For `--dial` of that node: known address -> where it is dialled."""
+        """Return the node's `--dial` mapping, from each other node's address to the proxy address to use instead."""
         return {
             known[other]: listens[node, other]
             for known, listens in ((self._addresses, self._listens), (self._peer_addresses, self._peer_listens))
@@ -120,7 +122,7 @@ class Links:
         }
 
     def start(self) -> None:
-        """Once; every link is clear."""
+        """Start the proxy with healthy links, unless it is already running."""
         if self.process is not None and self.process.running:
             return
         path = self._sockets.path("links")
@@ -139,29 +141,29 @@ class Links:
         self._ports.close()
         self._peer_ports.close()
 
-    # --- whom to treat
+    # --- selecting links
 
     @property
     def nodes(self) -> tuple[int, ...]:
         return tuple(sorted(self._addresses))
 
     def between(self, one: int, other: int) -> Link:
-        """What flows from `one` to `other`."""
+        """Select the direction from `one` to `other`."""
         return Link(self, self._known([(one, other)]))
 
     def both(self, one: int, other: int) -> Link:
         return Link(self, self._known([(one, other), (other, one)]))
 
     def of(self, node: int) -> Link:
-        """All of a node, both ways."""
+        """Select all links of a node, in both directions."""
         return Link(self, self._known(_across([node], self._others([node]))))
 
     def from_(self, node: int) -> Link:
-        """What a node sends."""
+        """Select the directions from a node to all others."""
         return Link(self, self._known([(node, other) for other in self._others([node])]))
 
     def to(self, node: int) -> Link:
-        """What a node gets."""
+        """Select the directions from all other nodes to this one."""
         return Link(self, self._known([(other, node) for other in self._others([node])]))
 
     def all(self) -> Link:
@@ -173,15 +175,15 @@ class Links:
         self.of(node).cut(mode)
 
     def one_way(self, node: int, *, hears: bool = True, mode: str = DROP) -> None:
-        """The node hears the others, and is not heard; or the other way about."""
+        """Cut the node's outgoing traffic, or with `hears=False` its incoming traffic."""
         (self.from_(node) if hears else self.to(node)).cut(mode)
 
     def bridge(self, one: int, other: int, mode: str = DROP) -> None:
-        """Both see everybody else, and not each other."""
+        """Cut the link between two nodes. Both can still reach all other nodes."""
         self.both(one, other).cut(mode)
 
     def partition(self, *sides: Iterable[int], mode: str = DROP) -> None:
-        """Who is named on one side does not see those on another. Who is not named sees everybody."""
+        """Cut all links between nodes on different sides. A node on no side can still reach every node."""
         named = [tuple(side) for side in sides]
         pairs = [pair for at, side in enumerate(named) for across in named[at + 1 :] for pair in _across(side, across)]
         Link(self, self._known(pairs)).cut(mode)
@@ -192,14 +194,14 @@ class Links:
     def heal(self) -> None:
         self.all().heal()
 
-    # --- asking
+    # --- state and requests
 
     def condition(self, pair: Pair) -> Condition:
         return self._conditions.get(pair, Condition())
 
     @property
     def faulty(self) -> dict[Pair, Condition]:
-        """What is wrong now."""
+        """The conditions of the links that currently have a fault."""
         return {pair: found for pair, found in self._conditions.items() if found.mode != CLEAR or found.shaped}
 
     def counts(self) -> dict[Pair, LinkCount]:
@@ -207,7 +209,7 @@ class Links:
         return {(one["from"], one["to"]): LinkCount(one["bytes"], one["opened"], one["open"]) for one in found}
 
     def apply(self, conditions: Mapping[Pair, Condition]) -> None:
-        """All at once. Back when they are in force."""
+        """Set all these conditions atomically, and return when they are in effect."""
         self.ask({"op": "set", "conditions": [[*pair, found.as_dict()] for pair, found in conditions.items()]})
         self._conditions |= conditions
 

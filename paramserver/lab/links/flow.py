@@ -1,8 +1,8 @@
-"""One direction of one connection: bytes from a source to a target, under a condition.
+"""Forwards one direction of a proxied connection, and applies its `Condition` to the bytes.
 
-Invariants: bytes leave in order, and the end of the source after the last of them; where nothing is wrong they go from
-socket to socket in the kernel (splice), so that a clear link costs little; what waits here is bounded, and beyond it
-nothing is read, as on a link whose pipe is full. Must not know: who the ends are, how the connection came about.
+Bytes are delivered in order, and end-of-file follows the last byte. On a healthy link, `splice` copies them inside the
+kernel, which keeps the overhead low. The queue of delayed bytes has a limit, and the flow stops reading when it is
+full. All code runs on the reactor's thread.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from paramserver.lab.links.conditions import (
 from paramserver.lab.links.reactor import Reactor
 
 PIPE_BYTES = 1 << 20
-"""Of the kernel pipe between the sockets; smaller where the system allows no more."""
+"""The requested size of the kernel pipe between the sockets. The system may allow less."""
 CHUNK_BYTES = 64 << 10
-"""Read at a time where bytes may be lost."""
+"""The read size while loss or duplication is emulated."""
 WAITING_BYTES_MAX = 32 << 20
 RATE_WAITING_S = 0.1
-"""What waits behind a rate limit, as time; so back-pressure is felt soon."""
+"""A rate-limited flow queues only this many seconds of data, so that the sender soon experiences back-pressure."""
 ROUNDS_MAX = 8
-"""Of reading before others get their turn."""
+"""The maximum number of consecutive reads before other connections get a turn."""
 CUT_AFTER_MS = 20
-"""Between the delivery of a chunk that will be sent again and the break: the receiver takes it up meanwhile."""
+"""The time between delivering a chunk and breaking the connection to duplicate it, so that the receiver can read it."""
 
 END = "end"
 BREAK = "break"
@@ -44,15 +44,22 @@ CUT = "cut"
 
 @dataclass(slots=True)
 class Waiting:
-    """Bytes, or what happens after the last of them."""
+    """A queued item: either bytes, or the action END, BREAK or CUT."""
 
     due_s: float
     content: memoryview | str
 
 
 class Flow:
-    """`broke`: the connection has to be reset; `cut`: the source's side of it, when all is delivered; `ended`: the
-    source's end was delivered; `target_lost`: writing to the target failed."""
+    """One direction of a connection, which reports to its `Connection` through callbacks.
+
+    Args:
+        broke: Called when both sides must be reset.
+        cut: Called when the source's side must be reset, after all its bytes were delivered.
+        ended: Called when end-of-file was delivered.
+        target_lost: Called when writing to the target failed.
+        changed: Called when `wants_read` or `wants_write` may have changed.
+    """
 
     def __init__(
         self,
@@ -70,9 +77,9 @@ class Flow:
         self.source: socket.socket | None = None
         self.target: socket.socket | None = None
         self.over = False
-        """Nothing more will be forwarded."""
+        """Whether the flow has finished forwarding."""
         self.bytes = 0
-        """Delivered."""
+        """The number of bytes delivered."""
         self._reactor = reactor
         self._draws = draws
         self._broke, self._cut, self._ended = broke, cut, ended
@@ -82,16 +89,16 @@ class Flow:
         self._waiting: deque[Waiting] = deque()
         self._waiting_bytes = 0
         self._source_over = False
-        """Its end was read, or is due; nothing more is read."""
+        """Whether reading has stopped, because the source has ended or a break is queued."""
         self._swallowed = False
         self._last_due_s = 0.0
         self._free_s = 0.0
-        """When a rate-limited link has sent what it took."""
+        """The time at which a rate-limited link will have sent all queued bytes."""
         self._timer_s = float("inf")
         self._duplicated_s = float("-inf")
         self._blocked = False
 
-    # --- what it wants
+    # --- readiness
 
     def wants_read(self) -> bool:
         if self.over or self._source_over or self.source is None or self.target is None:
@@ -116,7 +123,7 @@ class Flow:
         rate = self.condition.bytes_per_s
         return int(min(WAITING_BYTES_MAX, max(rate * RATE_WAITING_S, 1.0))) if rate else WAITING_BYTES_MAX
 
-    # --- acts
+    # --- forwarding
 
     def change(self, condition: Condition) -> None:
         before, self.condition = self.condition, condition
@@ -136,7 +143,7 @@ class Flow:
         self._changed()
 
     def source_lost(self) -> None:
-        """The source is gone: told to the target as soon as the condition lets it."""
+        """Queue a reset, which reaches the target as soon as the condition allows."""
         self._enqueue(BREAK)
 
     def readable(self) -> None:
@@ -154,7 +161,7 @@ class Flow:
                 return
 
     def _read(self) -> bool:
-        """False: there is nothing more for now."""
+        """Read once from the source. Return False if reading should stop for now."""
         assert self.source is not None
         condition = self.condition
         if condition.mode == BLACK_HOLE:
@@ -186,7 +193,7 @@ class Flow:
             self.flush()
 
     def _drain(self) -> bool:
-        """What is in the pipe; False when the target takes no more."""
+        """Write the pipe's contents to the target. Return False if the target cannot accept all of them."""
         assert self.target is not None
         while self._in_pipe:
             assert self._pipe is not None
@@ -206,7 +213,7 @@ class Flow:
             self.bytes += count
         return True
 
-    # --- what waits
+    # --- the queue
 
     def _enqueue(self, content: memoryview | str) -> None:
         condition, now = self.condition, self._reactor.now()
@@ -248,7 +255,7 @@ class Flow:
         return self._draws.random() < self.condition.duplicate
 
     def flush(self) -> None:
-        """Deliver what is due."""
+        """Deliver the queued items that are due."""
         while self._waiting and not self.over and self._may_deliver() and self.target is not None:
             if self._in_pipe or self._blocked:
                 return
@@ -303,7 +310,7 @@ class Flow:
             self._changed()
 
     def _lose_target(self) -> None:
-        """Who else writes there? Nobody: what is left has nowhere to go."""
+        """End the flow after a failed write, because the remaining bytes cannot be delivered."""
         self.over = True
         self._target_lost()
 
@@ -321,5 +328,5 @@ def _new_pipe() -> tuple[int, int]:
     try:
         fcntl.fcntl(ends[1], fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     except OSError:
-        pass  # as large as it is
+        pass  # Keep the default size.
     return ends

@@ -1,11 +1,13 @@
-"""The process between the nodes: a listener for each ordered pair, and the conditions of each direction.
+"""Runs the proxy process, which has a listener for each ordered pair of nodes and applies faults to their traffic.
 
-Owns the control socket: each line is a JSON object, each is answered by one, and when the answer comes the fault is in
-force. `{"op": "add", "from": 1, "to": 2, "listen": "host:port", "target": "host:port"}`;
-`{"op": "set", "conditions": [[1, 2, {...}], ...]}`, all of them at once; `{"op": "counts"}`.
+Its control socket takes one JSON request per line, and responds with one line once the request has taken effect:
 
-Invariant: what flows from 1 to 2 is under the condition (1, 2), whoever of the two dialled. Must not know: what goes
-over the links, who controls it.
+    {"op": "add", "from": 1, "to": 2, "listen": "host:port", "target": "host:port"}
+    {"op": "set", "conditions": [[1, 2, {...}], ...]}
+    {"op": "counts"}
+
+`set` applies all its conditions atomically. The condition (1, 2) applies to the bytes from node 1 to node 2, regardless
+of which node opened the connection.
 """
 
 from __future__ import annotations
@@ -34,15 +36,15 @@ class Proxy:
         self._draws = random.Random(seed)
         self._conditions: dict[Pair, Condition] = {}
         self._connections: dict[Pair, set[Connection]] = {}
-        """By who dialled whom."""
+        """The open connections, keyed by (connecting node, target node)."""
         self._opened: Counter[Pair] = Counter()
         self._bytes: Counter[Pair] = Counter()
-        """Of connections that are gone."""
+        """The bytes delivered by connections that are now closed."""
 
     # --- links
 
     def add(self, pair: Pair, listen: tuple[str, int], target: tuple[str, int]) -> None:
-        """For good; a pair may have several."""
+        """Add a permanent listener that forwards to `target`. A pair of nodes may have several."""
         listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -110,7 +112,7 @@ class Proxy:
     # --- control
 
     def command(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Raises `ValueError`, `KeyError`, `TypeError`, `OSError`."""
+        """Execute a control request. Raises `ValueError`, `KeyError`, `TypeError` or `OSError` if it fails."""
         match request["op"]:
             case "add":
                 self.add((request["from"], request["to"]), _address(request["listen"]), _address(request["target"]))
@@ -124,7 +126,7 @@ class Proxy:
 
 
 class Control:
-    """One harness's connection to the proxy."""
+    """One client connection on the proxy's control socket."""
 
     def __init__(self, reactor: Reactor, proxy: Proxy, connection: socket.socket) -> None:
         self._reactor, self._proxy, self._connection = reactor, proxy, connection
@@ -169,7 +171,7 @@ class Control:
 
 
 def serve(control: str, seed: int) -> None:
-    """Until the process is ended."""
+    """Run the proxy until the process is killed."""
     reactor = Reactor()
     proxy = Proxy(reactor, seed)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -1,6 +1,6 @@
-"""The proxy's loop: descriptors that are ready, and times that have come.
+"""Implements the proxy's single-threaded event loop, with epoll and timers.
 
-Invariant: a callback of a descriptor that was forgotten in the same round is not called. Must not know: links.
+After `forget`, a descriptor's callback is not called again, even if the current poll already reported an event for it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ READ = select.EPOLLIN
 WRITE = select.EPOLLOUT
 _ENDED = select.EPOLLHUP | select.EPOLLERR
 Ready: TypeAlias = Callable[[bool, bool], None]
-"""(readable, writable)"""
+"""A callback that receives the arguments (readable, writable)."""
 
 
 class Reactor:
@@ -31,7 +31,10 @@ class Reactor:
         return time.monotonic()
 
     def watch(self, descriptor: int, events: int, ready: Ready) -> None:
-        """Level-triggered; without events the descriptor is forgotten, for its end alone would be told for ever."""
+        """Call `ready` whenever one of `events` is pending (level-triggered).
+
+        With no events, the descriptor is unregistered, because epoll would otherwise report a hang-up forever.
+        """
         known = self._watched.get(descriptor)
         if not events:
             self.forget(descriptor)
@@ -47,7 +50,7 @@ class Reactor:
             self._epoll.unregister(descriptor)
 
     def at(self, due_s: float, call: Callable[[], None]) -> None:
-        """Once; there is no taking it back: the callee knows whether it still matters."""
+        """Call `call` once at `due_s`. A timer cannot be cancelled, so `call` must check if it is still needed."""
         heapq.heappush(self._timers, (due_s, next(self._order), call))
 
     def run(self) -> None:
