@@ -1,1 +1,4 @@
-"""Starts and supervises child processes, for `paramserver launch` and the lab."""
+"""Starts and supervises child processes, for `paramserver launch` and `paramserver.lab`.
+
+`child` runs a process, `ports` reserves its ports, `patience` measures timeouts, and `errors` defines the exceptions.
+"""

@@ -1,9 +1,8 @@
-"""A child process: its log file, its signals, its end.
+"""Starts, signals and reaps child processes. A child's standard output and error go to one log file.
 
-Invariants: no child runs on after this process has ended in any way: `atexit` kills and reaps them, and the kernel
-sends SIGKILL to children whose parent thread has ended (PR_SET_PDEATHSIG, which the child sets before it executes the
-command). So start processes on the main thread. Standard output and error go to one log file, which is kept. Must not
-know: servers or workers.
+No child outlives this process. On a normal exit, an `atexit` handler kills and reaps them. Otherwise the kernel sends
+them SIGKILL, because each child sets PR_SET_PDEATHSIG. The kernel sends that signal when the parent *thread* ends, so
+start children on the main thread.
 """
 
 from __future__ import annotations
@@ -26,8 +25,9 @@ POLL_S = 0.005
 LOG_TAIL_LINES = 8
 TERMINATE_TIMEOUT_S = 10.0
 
-# Runs in the child: asks for SIGKILL when the parent ends, checks that it has not ended already, resets all signals to
-# their defaults (SIGINT is ignored in the background of a shell, SIGPIPE by Python), and executes the command.
+# This script runs in the child before its command. It requests SIGKILL on the parent's exit, and checks that the parent
+# is still alive. It also resets all signal handlers, because a shell ignores SIGINT in background jobs and Python
+# ignores SIGPIPE.
 _BECOME = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL)
@@ -41,14 +41,16 @@ os.execv(sys.argv[2], sys.argv[2:])
 
 
 def tied(command: Sequence[str]) -> list[str]:
-    """A command that runs this one, with default signals, and ends it when this process ends, even if it is killed. The
-    program must be a full path."""
-    # -I -S: without packages this step takes about 10 ms.
+    """Wrap `command` so that it starts with default signal handlers and is killed when this process exits.
+
+    The program must be given by its full path.
+    """
+    # -I and -S skip the site packages, so the wrapper takes only about 10 ms.
     return [sys.executable, "-I", "-S", "-c", _BECOME, str(os.getpid()), *command]
 
 
 def completed(command: Sequence[str], timeout_s: float, folder: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end, with nothing to read. Raises subprocess.TimeoutExpired."""
+    """Run a command with empty input, and capture its output. Raises subprocess.TimeoutExpired."""
     patience = Patience(timeout_s)
     piped = subprocess.PIPE
     with subprocess.Popen(
@@ -65,7 +67,7 @@ def completed(command: Sequence[str], timeout_s: float, folder: Path | None = No
 
 
 class Process(Protocol):
-    """What `Child` uses of a `subprocess.Popen`."""
+    """The part of `subprocess.Popen` that `Child` uses."""
 
     pid: int
 
@@ -77,14 +79,14 @@ class Process(Protocol):
 
 
 def spawn(command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
-    """Start a command that writes to the log. `environment`: in addition to that of this process."""
+    """Start a command that writes to `log`. `environment` is added to the environment of this process."""
     return subprocess.Popen(
         tied(command),
         stdin=subprocess.DEVNULL,
         stdout=log,
         stderr=subprocess.STDOUT,
         env={**os.environ, "PYTHONUNBUFFERED": "1", **environment},
-        start_new_session=True,  # Ctrl-C reaches only this process, which ends its children in order
+        start_new_session=True,  # Ctrl-C reaches only this process, which then stops its children in order.
     )
 
 
@@ -101,7 +103,7 @@ class Child:
         self.command = tuple(command)
         self.log = log
         self.started_s = 0.0
-        """`time.monotonic()` of the latest start."""
+        """The `time.monotonic()` of the latest start."""
         self._environment = dict(environment or {})
         self._process: Process | None = None
         self._log_start = 0
@@ -110,7 +112,7 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """Of the latest start; 0 before the first."""
+        """The process id of the latest start, or 0 before the first."""
         return self._process.pid if self._process is not None else 0
 
     @property
@@ -119,11 +121,11 @@ class Child:
 
     @property
     def code(self) -> int | None:
-        """Exit status of the latest start, negative for a signal; None while it runs and before the first start."""
+        """The exit status, which is negative for a signal. It is None before the first start and while running."""
         return None if self._process is None else self._process.poll()
 
     def output(self) -> str:
-        """What the latest start wrote so far."""
+        """Return the output since the latest start."""
         try:
             with self.log.open("rb") as file:
                 file.seek(self._log_start)
@@ -135,7 +137,7 @@ class Child:
         lines = [line for line in self.output().splitlines() if line.strip()]
         return "\n".join(lines[-LOG_TAIL_LINES:]) or "(it wrote nothing)"
 
-    # --- acts
+    # --- actions
 
     def start(self) -> None:
         if self.running:
@@ -144,7 +146,7 @@ class Child:
         with self.log.open("ab") as log:
             self._log_start = log.tell()
             self.started_s = time.monotonic()
-            # Ctrl-C is held back until the child is registered: otherwise only the kernel would end it.
+            # Block Ctrl-C until the child is registered, so that the `atexit` handler can reap it.
             before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             try:
                 self._process = spawn(self.command, log, self._environment)
@@ -153,7 +155,7 @@ class Child:
                 signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
     def kill(self) -> float:
-        """kill -9, and reap. Returns the time (`time.monotonic()`) of the signal."""
+        """Send SIGKILL and reap the process. Return the `time.monotonic()` of the signal."""
         at_s = time.monotonic()
         if self._process is not None:
             self._process.send_signal(signal.SIGKILL)
@@ -170,18 +172,18 @@ class Child:
         self._signal(signal.SIGINT)
 
     def terminate(self, timeout_s: float = TERMINATE_TIMEOUT_S) -> int:
-        """SIGTERM, and kill -9 if it does not end in time. Returns the exit status."""
+        """Send SIGTERM, and SIGKILL if the process does not exit in time. Return the exit status."""
         if self._process is None:
             return 0
         if self.running:
-            self._signal(signal.SIGCONT)  # a paused process would not handle the other one
+            self._signal(signal.SIGCONT)  # A paused process would not handle SIGTERM.
             self._signal(signal.SIGTERM)
         if not self._ends(timeout_s):
             self.kill()
         return self._process.wait()
 
     def wait(self, timeout_s: float) -> int:
-        """Wait for the exit status. Raises NotReady if it does not end in time."""
+        """Wait for the process to exit, and return its exit status. Raises NotReady on timeout."""
         if self._process is None:
             raise ValueError(f"{self.name} was never started")
         if not self._ends(timeout_s):
@@ -200,11 +202,14 @@ class Child:
         return True
 
     def await_line(self, prefix: str, timeout_s: float, unless: Callable[[], bool] = lambda: False) -> str:
-        """Wait for a line of output that begins with `prefix`, since the latest start, and return it. The wait ends
-        early, like a timeout, when `unless` returns true."""
+        """Wait for an output line that begins with `prefix`, and return it. Only the latest start counts.
+
+        Raises Died if the process exits first. Raises NotReady on timeout, or as soon as `unless` returns true.
+        """
         patience = Patience(timeout_s)
         while True:
-            running = self.running  # before the output is read, so that everything is read that an ended process wrote
+            # Check this before reading, so that the last output of an exited process is not missed.
+            running = self.running
             for line in self.output().splitlines(keepends=True):
                 if line.startswith(prefix) and line.endswith("\n"):
                     return line.rstrip("\n")

@@ -1,18 +1,16 @@
-"""The errors of the test harness.
+"""Defines the errors that occur while supervising child processes.
 
-    ProcessError             cause and hint, always
-    +-- NotReady             a process did not come up, or did not end, in time
-    +-- Died                 a process ended that should be running
-    +-- DeadlinePassed       a condition did not come true in time
-
-Code that shows one prints `cause` and `hint`.
+ProcessError             the base class, with `cause` and `hint`
++-- NotReady             a process did not start or exit in time
++-- Died                 a process exited unexpectedly
++-- DeadlinePassed       a condition did not become true in time
 """
 
 from __future__ import annotations
 
 
 class ProcessError(Exception):
-    """`cause` is one line; `hint` says what to do."""
+    """A child process failed. `cause` describes the failure in one line, and `hint` suggests what to do."""
 
     def __init__(self, cause: str, hint: str = "") -> None:
         super().__init__(cause if not hint else f"{cause} ({hint})")
@@ -25,7 +23,7 @@ class NotReady(ProcessError):
 
 
 class Died(ProcessError):
-    """`code` is the exit status; negative for a signal."""
+    """A process exited unexpectedly. `code` is its exit status, which is negative for a signal."""
 
     def __init__(self, cause: str, hint: str = "", *, code: int = 0) -> None:
         super().__init__(cause, hint)

@@ -1,9 +1,10 @@
-"""How long to wait for something, in seconds of a machine that has nothing else to do.
+"""Implements timeouts that do not count time spent waiting for a CPU.
 
-A test, the demo and the chaos runs share their machine with others. What takes one second there may take a minute, and
-is no hang. So a wait counts only the time in which nobody was kept from running: of each moment that part is left out
-which threads of this process, and of all that it started, spent in the queue for a core. What truly hangs does not
-queue, and runs into its limit on time. Must not know: what is waited for.
+Tests, demos and chaos runs may share their machine, so that work of one second can take a minute. A `Patience`
+therefore subtracts the time that threads of this process and its descendants spent in the kernel's run queue. For
+example, if 1 s passes and the threads were queued for 0.8 s in total, only 0.2 s counts.
+
+A deadlocked process does not wait for a CPU, so it still times out on schedule.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ import os
 import time
 
 LOOK_S = 0.25
-"""How often to ask the kernel: there may be hundreds of threads."""
+"""The interval between reads of the scheduler statistics, which are costly with hundreds of threads."""
 LEAST = 0.02
-"""Of each moment this part always counts, so that every wait ends."""
+"""The fraction of elapsed time that always counts, so that every timeout eventually expires."""
 
 
 class Patience:
-    """Begins when it is made. `left_s`: of its seconds."""
+    """A timeout that starts when it is created. `left_s` is the remaining time."""
 
     def __init__(self, seconds: float) -> None:
         self.left_s = seconds
@@ -28,7 +29,7 @@ class Patience:
 
     @property
     def over(self) -> bool:
-        """To be asked again and again while one waits."""
+        """Whether the timeout has expired. Poll this repeatedly while waiting."""
         passed_s = time.monotonic() - self._at_s
         if passed_s >= min(LOOK_S, self.left_s):
             queued = queued_s()
@@ -40,13 +41,15 @@ class Patience:
 
 
 def queued_s() -> dict[str, float]:
-    """Thread -> how long it was ready to run since it began, and had no core. Of this process and all that come from
-    it. Empty where the kernel does not count it."""
+    """Return the total run-queue time of each thread of this process and its descendants.
+
+    The result is empty if the kernel does not provide scheduler statistics.
+    """
     found, processes = {}, [str(os.getpid())]
     for process in processes:
         try:
             threads = os.listdir(f"/proc/{process}/task")
-        except OSError:  # it has ended
+        except OSError:  # The process has exited.
             continue
         for thread in threads:
             place = f"/proc/{process}/task/{thread}"
@@ -57,7 +60,7 @@ def queued_s() -> dict[str, float]:
 
 
 def _words(path: str) -> list[str]:
-    """Of a short file. Hundreds are read several times a second, and a file object would cost most of that time."""
+    """Return the words of a short file. This avoids file objects, because hundreds of files are read per poll."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         return os.read(descriptor, 4096).decode().split()

@@ -1,8 +1,8 @@
-"""Reserves ports of the loopback interface, also for the time while the server that uses one is dead.
+"""Reserves loopback ports, so that a server's port stays available even while the server is down.
 
-Invariant: a reserved port is bound here with SO_REUSEADDR, without listening. Linux then lets one other socket with
-SO_REUSEADDR, which gRPC sets, bind it and listen, and never uses the port for an outgoing connection. A port that was
-only found free and closed again could be taken by either.
+A reserved port is bound with SO_REUSEADDR, but not listened on. Linux then never uses it for an outgoing connection,
+yet lets another socket with SO_REUSEADDR, such as gRPC's, bind it and listen. If the port were merely found free and
+closed again, another process could take it.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from types import TracebackType
 
 
 class ReservedPorts:
-    """`count` ports of the loopback interface; released by `close()` or at the end of a `with`."""
+    """Reserves `count` loopback ports until `close()` is called or the `with` block ends."""
 
     host = "127.0.0.1"
 
     def __init__(self, count: int, preferred: Sequence[int] = ()) -> None:
-        """`preferred`: the ports to try first, in order. A free port replaces each one that is in use."""
+        """Reserve the `preferred` ports, if given. Any free port replaces a preferred port that is in use."""
         self._sockets: list[socket.socket] = []
         try:
             for index in range(count):
@@ -29,7 +29,7 @@ class ReservedPorts:
                 if preferred:
                     with contextlib.suppress(OSError):
                         holder.bind((self.host, preferred[index]))
-            # Only now, so that a replacement is never one of the preferred ports.
+            # Bind the replacements last, so that none of them takes a preferred port.
             for holder in self._sockets:
                 if not holder.getsockname()[1]:
                     holder.bind((self.host, 0))
