@@ -1,1 +1,1 @@
-"""The data readers, networks and training loop of `paramserver worker`."""
+"""Implements `paramserver worker`: `data` reads data sets, and `training` has the networks and the training loop."""

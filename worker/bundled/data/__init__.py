@@ -1,1 +1,7 @@
-"""Data sets and batches as a function of seed, step and rank."""
+"""Reads image data sets, and builds batches that depend only on the seed, the step and the rank.
+
+- `sources` finds and loads a `dataset`, with help from `naming`, `convert` and `checks`.
+- `digits`, `idx`, `npz`, `tables` (CSV) and `image_folders` each read one format.
+- `batches` selects samples, `augment` alters them with random numbers from `philox`, and `prefetch` works ahead.
+- `delimited` and `columns` parse general CSV files.
+"""

@@ -1,8 +1,9 @@
-"""Augmentation: images changed at random, a little, before a network sees them.
+"""Applies small random changes to training images (data augmentation).
 
-What happens to a sample is a function of (seed, data epoch, sample) alone: not of the rank that draws it, its place in
-a batch, or what else is in it. Each kind has random words of its own, so turning one on leaves the others as they were.
-Images are float32 from 0 to 1 and stay so; what comes in from outside an image is 0. Must not know: files, networks.
+The change to a sample depends only on the seed, the epoch and the sample's index. It does not depend on the rank or the
+batch. Each transformation uses its own random numbers, so enabling one does not affect the others.
+
+Pixels are float32 values from 0 to 1, before and after. Areas that move in from outside the image are 0.
 """
 
 from __future__ import annotations
@@ -16,30 +17,30 @@ from paramserver.worker.bundled.data.dataset import FloatArray, IntArray
 from paramserver.worker.bundled.data.philox import uniform, words
 
 _PLACES, _NOISE = 1, 2
-"""Domains of random words."""
+"""The Philox domains, which separate the random streams for the transformations and for the noise."""
 _WORDS = 6
-"""Flip, angle, down, across, brightness, contrast: fixed places among the words of a sample."""
+"""Each sample draws six random words: flip, angle, vertical shift, horizontal shift, brightness and contrast."""
 
 
 @dataclass(frozen=True, slots=True)
 class Augmentation:
-    """Each is off at 0. They are applied in this order."""
+    """The strength of each transformation, where 0 disables it. They are applied in the order of the fields."""
 
     flip: float = 0.0
-    """Share of images that are mirrored, left to right. For things that have no left and right: not for digits."""
+    """The fraction of images that are mirrored horizontally. Do not use this for digits or text."""
     rotate: float = 0.0
-    """Degrees, at most, either way, about the middle; values between pixels are interpolated."""
+    """The maximum rotation around the centre, in degrees in either direction. Pixels are interpolated."""
     crop: int = 0
-    """Pixels of border added on each side, from which a window of the old size is cut: a shift of so many at most."""
+    """The maximum shift in pixels, which is equivalent to padding and then cropping to the original size."""
     contrast: float = 0.0
-    """Distances from the image's mean are multiplied by 1 - contrast to 1 + contrast."""
+    """Each pixel's distance from the image's mean is multiplied by a factor from 1 - contrast to 1 + contrast."""
     brightness: float = 0.0
-    """Added to all pixels of an image, at most, either way."""
+    """The maximum amount that is added to or subtracted from all pixels of an image."""
     noise: float = 0.0
-    """Standard deviation of what is added to each pixel: a sum of four uniform numbers, which is nearly normal."""
+    """The standard deviation of the approximately normal noise that is added to each pixel."""
 
     def validate(self) -> list[str]:
-        """All problems at once."""
+        """Return all problems with these settings."""
         limits = {"flip": 1, "rotate": 180, "crop": 64, "contrast": 1, "brightness": 1, "noise": 1}
         return [
             f"{name} {getattr(self, name):g}: expected 0 to {limit}"
@@ -52,7 +53,7 @@ class Augmentation:
         return ",".join(on) or "none"
 
     def apply(self, images: FloatArray, seed: int, epochs: IntArray, samples: IntArray) -> FloatArray:
-        """images [n, height, width], the data epoch and the number of each. The argument is not changed."""
+        """Return augmented `images` [n, height, width], given each epoch and index. The input is not modified."""
         if self == Augmentation():
             return images
         drawn = words(seed, _PLACES, epochs, samples, _WORDS)
@@ -81,7 +82,7 @@ USUAL = Augmentation(crop=1)
 
 
 def parse_augmentation(text: str) -> Augmentation:
-    """ "none", or "rotate:10,crop:2,noise:0.05". Raises ValueError."""
+    """Parse "none", or a list such as "rotate:10,crop:2,noise:0.05". Raises ValueError."""
     if text == "none":
         return Augmentation()
     known = {one.name: one.type for one in fields(Augmentation)}
@@ -104,7 +105,7 @@ def parse_augmentation(text: str) -> Augmentation:
 
 
 def shifted(images: FloatArray, down: IntArray, across: IntArray) -> FloatArray:
-    """Image i moved by down[i] and across[i] pixels."""
+    """Shift image i by down[i] and across[i] pixels."""
     count, height, width = images.shape
     border = int(max(np.abs(down).max(initial=0), np.abs(across).max(initial=0)))
     framed = np.pad(images, ((0, 0), (border, border), (border, border)))
@@ -114,12 +115,12 @@ def shifted(images: FloatArray, down: IntArray, across: IntArray) -> FloatArray:
 
 
 def rotated(images: FloatArray, angles: npt.NDArray[np.float32]) -> FloatArray:
-    """Image i turned counter-clockwise by angles[i] (radians) about its middle, bilinear."""
+    """Rotate image i counter-clockwise around its centre by angles[i] radians, with bilinear interpolation."""
     count, height, width = images.shape
     cosine, sine = np.cos(angles)[:, None, None], np.sin(angles)[:, None, None]
     down = (np.arange(height, dtype=np.float32) - np.float32((height - 1) / 2))[None, :, None]
     across = (np.arange(width, dtype=np.float32) - np.float32((width - 1) / 2))[None, None, :]
-    # Where each pixel comes from, in an image with a frame of zeros; everything further out comes from the frame.
+    # Compute each pixel's source position in the zero-padded image. Positions further out are clipped to the padding.
     rows = np.clip(cosine * down + sine * across + np.float32((height - 1) / 2), -1, height) + 1
     columns = np.clip(cosine * across - sine * down + np.float32((width - 1) / 2), -1, width) + 1
     framed = np.pad(images, ((0, 0), (1, 2), (1, 2)))
@@ -132,7 +133,7 @@ def rotated(images: FloatArray, angles: npt.NDArray[np.float32]) -> FloatArray:
 
 
 def _normal(shape: tuple[int, ...], seed: int, epochs: IntArray, samples: IntArray) -> FloatArray:
-    """Four 16-bit numbers each, summed: mean 0, deviation 1, never beyond 3.5."""
+    """Return noise with mean 0 and deviation 1. Each value sums four uniform numbers, and stays within ±3.5."""
     pixels = shape[1] * shape[2]
     halves = words(seed, _NOISE, epochs, samples, 2 * pixels).copy().view(np.uint16)
     sums = halves.reshape(len(samples), pixels, 4).sum(axis=2, dtype=np.int64)

@@ -1,9 +1,11 @@
-"""Which samples a rank computes at a step: an epoch goes once through all of them, in an order of its own.
+"""Selects the samples that a rank trains on in each step.
 
-All ranks walk through one order, rank after rank, batch after batch: the sample at a place depends on (seed, data
-epoch, place) only, so a run with more ranks takes the same samples in fewer steps. Invariants: a batch is a function of
-(data, seed, step, rank, ranks, size), so a rank that was restarted computes the very same one again (S7
-restarted-rank). Must not know: networks, servers.
+Each epoch has its own permutation of the samples, which depends only on the seed and the epoch. The ranks take
+consecutive slices of it. For example, with 2 ranks and batches of 64, rank 1 takes positions 64 to 127 in step 0 and
+192 to 255 in step 1. A run with more ranks therefore sees the same samples in fewer steps.
+
+A batch depends only on (data, seed, step, rank, ranks, size), so a restarted rank computes the same batch again (S7
+restarted-rank).
 """
 
 from __future__ import annotations
@@ -17,21 +19,21 @@ from paramserver.worker.bundled.data.dataset import Dataset, FloatArray, IntArra
 from paramserver.worker.bundled.data.philox import words
 
 _ORDER = 3
-"""Domain of random words."""
+"""The Philox domain that separates the permutations from other uses of the seed."""
 _KEPT = 2
-"""Orders kept: a batch may lie across the end of an epoch."""
+"""The number of cached permutations. A batch can span the boundary between two epochs."""
 
 
 @dataclass(frozen=True, slots=True)
 class ImageBatch:
-    """images float32 [size, height, width], augmented and normalised; labels int64 [size]."""
+    """Augmented and normalised float32 images [size, height, width], and their int64 labels [size]."""
 
     images: FloatArray
     labels: IntArray
 
 
 class Batches:
-    """Not for several threads at once."""
+    """Builds the batches of one rank. It is not thread-safe."""
 
     def __init__(
         self, data: Dataset, *, seed: int, rank: int, ranks: int, size: int, augmentation: Augmentation
@@ -49,7 +51,7 @@ class Batches:
         return ImageBatch(data.normalised(images), data.training.labels[samples])
 
     def places(self, step: int) -> tuple[IntArray, IntArray]:
-        """The data epoch and the sample of each row of the batch."""
+        """Return the epoch and the sample index of each row of the batch."""
         count = len(self._data.training)
         position = (step * self._ranks + self._rank) * self._size
         epochs, places = np.divmod(np.arange(position, position + self._size, dtype=np.int64), count)
@@ -65,6 +67,6 @@ class Batches:
                 del self._orders[min(self._orders)]
             samples = np.arange(len(self._data.training), dtype=np.int64)
             drawn = words(self._seed, _ORDER, np.full_like(samples, epoch), samples, 2).astype(np.uint64)
-            # Sorted by 64 random bits, equals by number: a permutation, and the same one everywhere.
+            # A stable sort by 64 random bits gives the same permutation on every machine.
             self._orders[epoch] = np.argsort((drawn[:, 0] << np.uint64(32)) | drawn[:, 1], kind="stable")
         return self._orders[epoch]

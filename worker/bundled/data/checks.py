@@ -25,12 +25,12 @@ BAD_ROWS: tuple[OnBadRows, ...] = ("refuse", "skip")
 
 
 def bad_rows_at(file: str, places: Sequence[int | str], why: str) -> list[BadRows]:
-    """A report of the rows at `places`, or nothing if there are none."""
+    """Return a report of the bad rows at `places`, or an empty list if there are none."""
     return [BadRows(file, len(places), tuple(places[:NAMED_MAX]), why)] if places else []
 
 
 def labelled(pixels: Any, labels: Any, classes: int, file: str) -> tuple[Images, list[BadRows]]:
-    """The images with a label from 0 to classes - 1, and a report of the others."""
+    """Return the images with a label from 0 to classes - 1, and a report of the others."""
     wrong = (labels < 0) | (labels >= classes)
     if not wrong.any():
         return Images(pixels, labels.astype(np.int64)), []
@@ -41,7 +41,7 @@ def labelled(pixels: Any, labels: Any, classes: int, file: str) -> tuple[Images,
 def checked(
     name: str, training: Images, held_out: Images, bad: list[BadRows], *, classes: int, bad_rows: OnBadRows
 ) -> Dataset:
-    """Raises InvalidArgument if a part is empty, the image sizes differ, or bad rows may not be skipped."""
+    """Build a data set. Raises InvalidArgument for an empty split, unequal image sizes or disallowed bad rows."""
     if bad and bad_rows == "refuse":
         raise InvalidArgument(
             f"data {name}: " + "; ".join(map(str, bad)),

@@ -97,14 +97,15 @@ class _Reader:
         separator = delimited.regular_separator(self._path, max(2, len(self._types))) or ","
         sample = [row for row in delimited.sample(self._path, separator) if not _is_comment(row[1])]
         if not sample:
-            next(delimited.rows(self._path, separator), None)  # It raises the error that ended the sample, if any.
+            # This raises the error that left the sample empty, if any.
+            next(delimited.rows(self._path, separator), None)
             raise InvalidArgument(f"data {self._path}: the file has no rows", "check that this is the right file")
         sample = [(line, trimmed(cells)) for line, cells in sample]
         width = max(counts := Counter(len(cells) for _, cells in sample), key=lambda one: (counts[one], one))
         places = [one - 1 for one in positions(next(cells for _, cells in sample if len(cells) == width)) or ()]
         if places and (min(places) < 0 or not len(set(places)) == len(places) == len(self._types)):
             raise InvalidArgument("invalid column positions", f"give {len(self._types)} different ones, from 1")
-        # Titles have fewer cells than are wanted, and do not begin with a number.
+        # Skip title rows, which have too few cells and do not begin with a number.
         least = min(width, len(self._types))
         line, cells = next(row for row in sample if len(row[1]) >= least or _NUMBER.fullmatch(row[1][0].strip()))
         data = places and (_NUMBER.fullmatch(cells[0].strip()) or self._is_data(cells, places))
@@ -155,7 +156,8 @@ class _Reader:
             if repeated and _key(cells[places[-1] % len(cells)]) == repeated[places[-1]]:
                 if [_key(cell) for cell in trimmed(cells)] == repeated:
                     continue
-            # Without quotes, a separator within a cell moves the following cells, and cuts a number with a comma.
+            # An unquoted separator inside a cell, such as a decimal comma, would shift the later cells, so check the
+            # count.
             padded = padded or max(len(cells), len(header or ()))
             if not least <= len(cells) <= max(padded, width) or len(trimmed(cells)) > width:
                 cause = f"data {self._path}: line {line} has {len(cells)} cells, not {max(width, least)}"
@@ -187,12 +189,12 @@ def _shown(cells: list[str]) -> str:
 
 
 def _is_comment(cells: list[str]) -> bool:
-    """A name such as "#tag" is data."""
+    """Return whether the row is a comment. A cell such as "#tag", without a space, is data."""
     return cells[0].startswith("# ") or cells[0] == "#"
 
 
 def _is_numbered(cells: list[str]) -> bool:
-    """Whether this is the header that pandas writes for columns without names."""
+    """Return whether this is the header 0, 1, 2, ... that pandas writes for columns without names."""
     return (named := [cell.strip() for cell in cells if cell.strip()]) == list(map(str, range(len(named))))
 
 

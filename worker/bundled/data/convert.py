@@ -1,7 +1,7 @@
-"""Converts what the CSV, .npz and image readers found into a `Dataset` of 8-bit grayscale images with numeric labels.
+"""Converts the output of the CSV, .npz and image readers into a `Dataset` of 8-bit grayscale images.
 
-Every decision that the files leave open (pixel range, class numbers, held-out images) is a function of their contents,
-so all ranks make the same one. Each decision is noted in the data set's name, which the worker prints.
+The files may not specify the pixel range, the class numbers or the held-out images. These are derived from the contents
+alone, so all ranks agree on them. Each choice is noted in the data set's name, which the worker prints.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ HELD_OUT_EVERY = 5
 _VALUES_AT_ONCE = 1 << 15
 _USUAL_RANGES = ((0.0, 1.0), (0.0, 255.0))
 _USUAL_SHARE = 0.9
-"""A usual range applies if this share of the images fits it. The other images are bad rows."""
+"""One of _USUAL_RANGES is chosen if this fraction of the images fits it. The other images are bad rows."""
 _LUMA = (0.299, 0.587, 0.114)
-"""ITU-R BT.601, as in Pillow's mode L."""
+"""The RGB weights for grayscale from ITU-R BT.601, which Pillow's mode L also uses."""
 
 Array = npt.NDArray[Any]
 Range = tuple[float, float]
@@ -42,17 +42,17 @@ class Rows:
     labels: Array
     """Numbers or text, one per image."""
     places: Sequence[int | str]
-    """What a message calls each image."""
+    """The location of each image in the file, for error messages."""
     eight_bit: bool = False
-    """The format defines the pixel range as 0 to 255."""
+    """Whether the format defines the pixel range as 0 to 255."""
     named: bool = False
-    """The labels are class names, even if they look like numbers."""
+    """Whether the labels are class names, even if they look like numbers."""
     bad: list[BadRows] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
 
 def number(text: str) -> float:
-    """The value of `text`, with a decimal point or comma, or NaN if it is not a number."""
+    """Return the value of `text`, with a decimal point or comma, or NaN if it is not a number."""
     try:
         return math.nan if "_" in text else float(text.replace(",", "."))
     except ValueError:
@@ -60,9 +60,9 @@ def number(text: str) -> float:
 
 
 def assemble(name: str, parts: list[Rows], *, classes: int, bad_rows: OnBadRows) -> Dataset:
-    """Builds a data set from training rows and, if `parts` has a second item, held-out rows.
+    """Build a data set from training rows and, if `parts` has a second item, held-out rows.
 
-    Class names replace `classes` by their count. Raises InvalidArgument.
+    If the labels are class names, their count overrides `classes`. Raises InvalidArgument.
     """
     notes = [note for part in parts for note in part.notes]
     bad = [one for part in parts for one in part.bad]
@@ -90,7 +90,7 @@ def assemble(name: str, parts: list[Rows], *, classes: int, bad_rows: OnBadRows)
             bad += bad_rows_at(part.file, [part.places[row] for row in np.flatnonzero(~good).tolist()], why)
         keep = known & in_range
         found.append(Images(_as_bytes(part, keep, low, high), labels[keep].astype(np.int64)))
-        part.blocks.clear()  # frees the source before the next copy
+        part.blocks.clear()  # Free the source before the next copy.
     if len(found) == 1:
         found = _split(found.pop())
         notes.append(f"no labelled test data, so 1 in {HELD_OUT_EVERY} images is held out")
@@ -106,7 +106,7 @@ def _split(images: Images) -> list[Images]:
 
 
 def _class_names(name: str, part: Rows) -> list[str]:
-    """The sorted class names if most labels are words, otherwise nothing."""
+    """Return the sorted class names if most labels are words, and otherwise an empty list."""
     labels = part.labels
     if labels.dtype.kind != "U":
         return []
@@ -123,7 +123,7 @@ def _class_names(name: str, part: Rows) -> list[str]:
 
 
 def _numbered(labels: Array, names: list[str]) -> Array:
-    """Labels as float64, with NaN for one that is not recognized."""
+    """Return the labels as float64, with NaN for an unrecognized label."""
     if names:
         numbers = {one: label for label, one in enumerate(names)}
         return np.array([numbers.get(str(one), math.nan) for one in labels.tolist()], np.float64)
@@ -133,7 +133,7 @@ def _numbered(labels: Array, names: list[str]) -> Array:
 
 
 def _extremes(part: Rows) -> tuple[Array, Array]:
-    """The lowest and the highest pixel of each image; NaN for an image with a value that is not finite."""
+    """Return the lowest and the highest pixel of each image, or NaN for an image with a non-finite value."""
     axes = tuple(range(1, part.blocks[0].ndim))
     least = np.concatenate([block.min(axis=axes) for block in part.blocks], dtype=np.float64)
     most = np.concatenate([block.max(axis=axes) for block in part.blocks], dtype=np.float64)
@@ -142,7 +142,7 @@ def _extremes(part: Rows) -> tuple[Array, Array]:
 
 
 def _pixel_range(name: str, parts: list[Rows], extremes: list[tuple[Array, Array]]) -> Range:
-    """The values that stand for black and white: 0 to 1, 0 to 255, or else the lowest and the highest value."""
+    """Return the values for black and white: 0 and 1, 0 and 255, or else the lowest and the highest value."""
     if all(part.eight_bit for part in parts):
         return 0, PIXEL_MAX
     usual = [_usual_range(least, most) for least, most in extremes]
@@ -156,7 +156,7 @@ def _pixel_range(name: str, parts: list[Rows], extremes: list[tuple[Array, Array
 
 
 def _usual_range(least: Array, most: Array) -> Range | None:
-    telling = most > least  # a blank image fits any range
+    telling = most > least  # Ignore blank images, which fit any range.
     for low, high in _USUAL_RANGES:
         fits = (least >= low) & (most <= high)
         if np.count_nonzero(fits & telling) >= _USUAL_SHARE * np.count_nonzero(telling):
@@ -165,7 +165,7 @@ def _usual_range(least: Array, most: Array) -> Range | None:
 
 
 def _as_bytes(part: Rows, keep: Array, low: float, high: float) -> npt.NDArray[np.uint8]:
-    """The images that `keep` selects, converted a few at a time to limit memory."""
+    """Convert the images that `keep` selects to bytes, a few at a time to limit memory."""
     first = part.blocks[0]
     if len(part.blocks) == 1 and (first.dtype, first.ndim, low, high) == (np.uint8, 3, 0, PIXEL_MAX) and keep.all():
         return np.ascontiguousarray(first)

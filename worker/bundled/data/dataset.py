@@ -1,7 +1,7 @@
-"""Labelled images in memory: those to train on, those held out, and how they are normalised.
+"""Holds a data set of labelled training and held-out images in memory, and normalises them.
 
-Invariants: pixels are integers as they were stored; mean and deviation come from exact sums over the training images,
-so they are the same on every machine. Must not know: files, networks, servers.
+Pixels are stored as integers. The mean and standard deviation come from exact integer sums over the training images, so
+they are the same on every machine.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from paramserver.common.checksum import digest
 FloatArray = npt.NDArray[np.float32]
 IntArray = npt.NDArray[np.int64]
 _PIXELS_AT_ONCE = 1 << 16
-"""`np.bincount` widens its input to eight bytes per pixel."""
+"""Pixels are counted in chunks, because `np.bincount` widens its input to eight bytes per pixel."""
 
 
 @dataclass(frozen=True, slots=True)
 class Images:
-    """pixels uint8 [n, height, width], labels int64 [n]."""
+    """Images as uint8 pixels [n, height, width] with int64 labels [n]."""
 
     pixels: npt.NDArray[np.uint8]
     labels: IntArray
@@ -30,13 +30,13 @@ class Images:
         return len(self.labels)
 
     def transposed(self) -> Images:
-        """Rows of pixels as columns."""
+        """Return the images with rows and columns swapped."""
         return Images(np.ascontiguousarray(self.pixels.transpose(0, 2, 1)), self.labels)
 
 
 @dataclass(frozen=True, slots=True)
 class BadRows:
-    """Rows of `file` that were left out: how many, the first of them (index from 0, line or file name), and why."""
+    """A report of invalid rows in `file`. `first` locates the first few, by index from 0, line or file name."""
 
     file: str
     count: int
@@ -52,8 +52,10 @@ class BadRows:
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """Pixels go from 0 to `pixel_max`; labels from 0 to `classes` - 1. `mean` and `deviation` are of the training
-    images with pixels from 0 to 1."""
+    """A data set with pixels from 0 to `pixel_max` and labels from 0 to `classes` - 1.
+
+    `mean` and `deviation` describe the training images after scaling their pixels to the range 0 to 1.
+    """
 
     name: str
     training: Images
@@ -68,28 +70,28 @@ class Dataset:
 
     @property
     def image(self) -> tuple[int, int]:
-        """(height, width)"""
+        """The (height, width) of the images."""
         height, width = self.training.pixels.shape[1:]
         return height, width
 
     def scaled(self, pixels: npt.NDArray[np.uint8]) -> FloatArray:
-        """float32 from 0 to 1."""
+        """Convert pixels to float32 values from 0 to 1."""
         return pixels.astype(np.float32) / np.float32(self.pixel_max)
 
     def normalised(self, scaled: FloatArray) -> FloatArray:
-        """What a network gets: over the training images mean 0 and deviation 1."""
+        """Normalise scaled pixels, so that the training images have mean 0 and deviation 1."""
         return (scaled - self.mean) / self.deviation
 
     def held_out_images(self) -> FloatArray:
-        """[n, height, width], normalised: four bytes per pixel, so large sets use `prepared` on slices instead."""
+        """Return all held-out images, normalised. This takes four bytes per pixel, so use `prepared` for large sets."""
         return self.prepared(self.held_out.pixels)
 
     def prepared(self, pixels: npt.NDArray[np.uint8]) -> FloatArray:
-        """Stored pixels as the network's input."""
+        """Convert stored pixels to the network's input."""
         return self.normalised(self.scaled(pixels))
 
     def digest(self) -> str:
-        """xxh3-128 over images, labels and shape: ranks with equal digests train on the same data."""
+        """Return the xxh3-128 digest of the images, labels and shapes, which shows if ranks have the same data."""
         shapes = (self.training.pixels.shape, self.held_out.pixels.shape, self.classes, self.pixel_max)
         parts: list[bytes | memoryview] = [str(shapes).encode()]
         for images in (self.training, self.held_out):
@@ -106,7 +108,7 @@ def dataset(
     pixel_max: int,
     bad_rows: tuple[BadRows, ...] = (),
 ) -> Dataset:
-    """With the mean and deviation of `training`; where all pixels are equal the deviation is 1."""
+    """Build a data set with the mean and deviation of `training`. If all pixels are equal, the deviation is 1."""
     counts = np.zeros(256, np.int64)
     flat = training.pixels.reshape(-1)
     for start in range(0, len(flat), _PIXELS_AT_ONCE):

@@ -1,6 +1,6 @@
-"""Splits delimited text files into rows of cells: CSV, TSV and their relatives, as programs and spreadsheets save them.
+"""Splits CSV, TSV and similar text files into rows of cells.
 
-Owns encodings, gzip, separators and quoting. Must not know: what the columns mean.
+This module handles encodings, gzip, separators and quoting. Its callers interpret the columns.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import TypeAlias
 from paramserver.worker.errors import InvalidArgument
 
 SEPARATORS = ("::", "\t", ";", "|", ",", " ")
-"""In order of preference: a file with semicolons may also have decimal commas. A space stands for any whitespace."""
+"""The separators in order of preference, since semicolons may occur with decimal commas. " " means any whitespace."""
 SAMPLE_ROWS = 100
 BLANK = " \t\xa0\x1a"
 _QUOTED = re.compile(r' *"((?:[^"]++|"")*+)("?)')
@@ -46,7 +46,7 @@ def rows(path: Path, separator: str) -> Iterator[Row]:
 
 
 def trimmed(cells: list[str]) -> list[str]:
-    """The cells without empty ones at the end."""
+    """Return the cells without trailing empty ones."""
     end = len(cells)
     while end and not cells[end - 1].strip(BLANK):
         end -= 1
@@ -54,7 +54,7 @@ def trimmed(cells: list[str]) -> list[str]:
 
 
 def sample(path: Path, separator: str) -> list[Row]:
-    """The first rows. They end early at a quoting error, which a wrong separator can cause."""
+    """Return the first rows. Stop early at a quoting error, which a wrong separator can cause."""
     next(_lines(path), None)  # An unreadable file is an error with every separator.
     found: list[Row] = []
     with contextlib.suppress(InvalidArgument):
@@ -63,7 +63,7 @@ def sample(path: Path, separator: str) -> list[Row]:
 
 
 def regular_separator(path: Path, columns_min: int) -> str | None:
-    """The separator that gives the most rows the same number of cells, at least `columns_min`."""
+    """Return the separator that gives the most rows the same number of cells, at least `columns_min`."""
     widths = {one: Counter(len(cells) for _, cells in sample(path, one)) for one in SEPARATORS}
     equal = {one: max((n for width, n in widths[one].items() if width >= columns_min), default=0) for one in widths}
     # A few broken rows must not decide between two separators that both fit, such as those of "1, 2, 3".
@@ -94,9 +94,11 @@ def _lines(path: Path) -> Iterator[str]:
 
 
 def _quoted_cells(text: str, separator: str, more: Iterator[str]) -> list[str] | None:
-    """Split a line with quotation marks, and take further lines while a cell is open. None: it is never closed.
+    """Split a line that contains quotation marks, reading from `more` while a quoted cell is open.
 
-    The csv module alone supports neither "::" nor long cells, and accepts a stray quotation mark that swallows rows."""
+    Returns None if the cell is never closed. The csv module is not enough here: it supports neither "::" nor long
+    cells, and it lets a stray quotation mark swallow the following rows.
+    """
     if len(separator) == 1 and separator != " ":
         with contextlib.suppress(csv.Error):
             return next(csv.reader([text], delimiter=separator, skipinitialspace=True, strict=True))

@@ -1,8 +1,7 @@
-"""scikit-learn's bundled handwritten digits: 1797 images of 8 x 8, ten classes. Real data, no download.
+"""Loads the handwritten digits that scikit-learn ships: 1797 images of 8 x 8 pixels in ten classes.
 
-Owns the split into training and held-out images. Invariants: it is a function of nothing, so every rank, run and
-machine holds out the same images; it depends on sha-256 only, not on the stream of a random generator that a NumPy
-release may change. Must not know: servers, models.
+The split into training and held-out images is fixed, so it is the same for every rank, run and machine. It uses SHA-256
+instead of a random generator, whose output could change with a NumPy release.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ NAME = "digits"
 CLASSES = 10
 SIDE = 8
 HELD_OUT = 360
-"""Images never trained on: about a fifth."""
+"""The number of held-out images, about a fifth of the data set."""
 PIXEL_MAX = 16
 
 
 def load() -> Dataset:
-    """Needs scikit-learn (the extra `demo`)."""
+    """Load the data set. This needs scikit-learn, which the `demo` extra installs."""
     values, labels = _bundled()
     pixels = values.astype(np.uint8).reshape(-1, SIDE, SIDE)
     order = split_order(len(labels))
@@ -41,13 +40,14 @@ def installed() -> bool:
 
 
 def _bundled() -> tuple[npt.NDArray[np.float64], IntArray]:
-    """Pixels [1797, 64] from 0 to 16, labels [1797]."""
+    """Return the pixels [1797, 64], with values from 0 to 16, and the labels [1797]."""
     found = importlib.util.find_spec("sklearn")
     if found is None or not found.submodule_search_locations:
         raise InvalidArgument("scikit-learn is not installed", "pip install 'paramserver[demo]'")
     file = Path(found.submodule_search_locations[0]) / "datasets" / "data" / "digits.csv.gz"
     if file.exists():
-        # Read where it lies: importing scikit-learn takes a second, which a restarted worker would cost the others.
+        # Read the file directly. Importing scikit-learn takes a second, during which a restarted worker blocks the
+        # others.
         with gzip.open(file, "rt", encoding="ascii") as text:
             table = np.loadtxt(text, delimiter=",")
     else:
@@ -59,6 +59,6 @@ def _bundled() -> tuple[npt.NDArray[np.float64], IntArray]:
 
 
 def split_order(count: int) -> IntArray:
-    """A fixed permutation of range(count): by the sha-256 of each position."""
+    """Return a fixed permutation of range(count), sorted by the SHA-256 of each position."""
     keys = [hashlib.sha256(b"digits split %d" % position).digest() for position in range(count)]
     return np.asarray(sorted(range(count), key=keys.__getitem__), dtype=np.int64)

@@ -1,10 +1,11 @@
-"""Images and labels in IDX files, as MNIST and its relatives come (yann.lecun.com/exdb/mnist): two files of images and
-two of labels, each as it is or packed with gzip, whatever its name says.
+"""Reads data sets in MNIST's IDX format (yann.lecun.com/exdb/mnist).
 
-A file: two zero bytes, the kind of number (8: unsigned bytes), how many dimensions, their sizes (32 bits, the highest
-byte first), the values. Invariants: no memory is allocated for a size before it was compared with a limit and with the
-size of the file; a corrupt file is refused whole; of rows that are bad (no known label, cut off, without their other
-half) either none is taken silently or all are counted and named. Must not know: networks, servers, names of files.
+A data set has two image files and two label files, each optionally compressed with gzip. A file begins with two zero
+bytes, the value type (8 for unsigned bytes) and the number of dimensions. The size of each dimension follows as a
+big-endian 32-bit integer, and then the values.
+
+Declared sizes are checked against a limit and the file's size before memory is allocated. A corrupt file is rejected. A
+row is bad if it is truncated, has an unknown label, or lacks its image or label. Bad rows are always reported.
 """
 
 from __future__ import annotations
@@ -39,12 +40,12 @@ _INTEGERS = 12
 _IMAGES = (_UNSIGNED_BYTES, 3)
 _LABELS = (_UNSIGNED_BYTES, 1)
 _LABELS_AND_MORE = (_INTEGERS, 2)
-"""QMNIST's: a row of 32-bit numbers an image, the first of them its class."""
+"""QMNIST's label format has a row of 32-bit integers per image, and the first integer is the class."""
 _READ_BYTES = 1 << 20
 _GZIP, _IDX = b"\x1f\x8b", b"\0\0"
-"""How files begin."""
+"""The first two bytes of each file type."""
 _GZIP_RATIO_MAX = 1040
-"""Deflate cannot pack better than 1032 to 1."""
+"""Deflate cannot compress by more than 1032 to 1."""
 
 __all__ = ["BAD_ROWS", "FILES", "OnBadRows", "load"]
 
@@ -68,8 +69,10 @@ class _Header:
 
 
 def load(folder: Path, *, classes: int, bad_rows: OnBadRows = "refuse") -> Dataset:
-    """Raises InvalidArgument, which names the file, what was expected and what came. `bad_rows`: "refuse" raises when
-    there is one, "skip" leaves them out and lists them in `Dataset.bad_rows`."""
+    """Load the data set in `folder`. Raises InvalidArgument, which names the file and the problem.
+
+    With `bad_rows="refuse"`, a bad row is an error. With "skip", bad rows are omitted and listed in `Dataset.bad_rows`.
+    """
     files = find(folder)
     parts: list[Images] = []
     bad: list[BadRows] = []
@@ -84,8 +87,10 @@ def load(folder: Path, *, classes: int, bad_rows: OnBadRows = "refuse") -> Datas
 
 @contextmanager
 def _opened(path: Path) -> Iterator[tuple[BinaryIO, bool]]:
-    """Its values, unpacked, and whether they were packed: a browser may unpack a file and leave it its .gz, or take the
-    .gz away and leave it packed. What a file can do wrong while it is read ends as InvalidArgument."""
+    """Yield the decompressed file and whether it was compressed. Read errors are raised as InvalidArgument.
+
+    The first bytes decide the format, because a browser may decompress a download or rename it.
+    """
     try:
         with path.open("rb") as plain:
             begin = plain.read(2)
@@ -104,7 +109,7 @@ def _opened(path: Path) -> Iterator[tuple[BinaryIO, bool]]:
 
 
 def _header(file: BinaryIO, path: Path, *forms: tuple[int, int]) -> _Header:
-    """`forms`: kinds of number and how many dimensions, the usual one first."""
+    """Read and check the header. `forms` lists the accepted (value type, dimensions), with the usual one first."""
     magic = file.read(4)
     form = next(((kind, dimensions) for kind, dimensions in forms if magic == bytes((0, 0, kind, dimensions))), None)
     if form is None:
@@ -135,7 +140,7 @@ def _header(file: BinaryIO, path: Path, *forms: tuple[int, int]) -> _Header:
 
 
 def _values(path: Path, *forms: tuple[int, int]) -> tuple[npt.NDArray[np.integer[Any]], int]:
-    """Whole rows that are there, and how many the header says there are."""
+    """Return the complete rows of a file, and the number of rows that its header declares."""
     with _opened(path) as (file, packed):
         header = _header(file, path, *forms)
         size = os.stat(path).st_size
@@ -156,7 +161,7 @@ def _values(path: Path, *forms: tuple[int, int]) -> tuple[npt.NDArray[np.integer
         filled = 0
         while filled < room and (count := file.readinto(values[filled : filled + _READ_BYTES].data)):  # type: ignore[attr-defined]
             filled += count
-        if packed and file.read(1):  # to the end, where gzip's own checksum is
+        if packed and file.read(1):  # Reading to the end also verifies gzip's checksum.
             raise _too_long(path, declared, header.length + header.value_bytes)
     whole = filled // header.row_bytes
     found = values[: whole * header.row_bytes]
@@ -172,7 +177,7 @@ def _too_long(path: Path, declared: str, expected: int) -> InvalidArgument:
 
 
 def _pair(images: Path, labels: Path, classes: int) -> tuple[Images, list[BadRows]]:
-    """The rows that have a whole image and a label from 0 to classes - 1, and those that do not."""
+    """Return the rows with a complete image and a label from 0 to classes - 1, and a report of the others."""
     pixels, images_declared = _values(images, _IMAGES)
     named, labels_declared = _values(labels, _LABELS, _LABELS_AND_MORE)
     named = named[:, 0] if named.ndim > 1 else named

@@ -25,7 +25,7 @@ _ORIENTATION = 0x0112
 
 
 def find(folder: Path, depth: int = DEPTH_MAX) -> tuple[Path, Path | None] | None:
-    """The directory of training classes and that of held-out classes, if any; None if there are no such images."""
+    """Return the training directory and the held-out directory, if any. Return None if there are no images."""
     below = _folders(folder)
     found = [pair for pair in pairs(below) if _has_classes(pair[0])]
     if len(found) > 1:
@@ -35,7 +35,7 @@ def find(folder: Path, depth: int = DEPTH_MAX) -> tuple[Path, Path | None] | Non
     elif _has_classes(folder):
         siblings = pairs(_folders(folder.parent)) if split_of(folder.name)[0] == "train" else []
         training, held_out = folder, dict(siblings).get(folder)
-    elif len(below) == 1 and depth:  # an unpacked archive adds a directory
+    elif len(below) == 1 and depth:  # An unpacked archive adds a directory level.
         return find(below[0], depth - 1)
     else:
         return None
@@ -43,7 +43,7 @@ def find(folder: Path, depth: int = DEPTH_MAX) -> tuple[Path, Path | None] | Non
 
 
 def read(training: Path, held_out: Path | None) -> tuple[list[Rows], int]:
-    """The images of both directories, and the number of classes. Raises InvalidArgument."""
+    """Return the images of both directories, and the number of classes. Raises InvalidArgument."""
     try:
         import PIL  # noqa: F401
     except ImportError:
@@ -76,19 +76,19 @@ def _is_image(name: str) -> bool:
 
 
 def _has_classes(folder: Path) -> bool:
-    """Whether at least two subdirectories contain images, and they are not `train` and `test`."""
+    """Return whether at least two subdirectories contain images, and they are not `train` and `test`."""
     found = [one for one in _folders(folder) if any(map(_is_image, os.listdir(one)))]
     return len(found) >= 2 and len({split_of(one.name)[0] for one in found} - {None}) < 2
 
 
 def _images(folder: Path) -> list[Path]:
-    """The image files in and below `folder`, in the same order on every file system."""
+    """Return the image files in and below `folder`, in the same order on every file system."""
     here = [folder / name for name in sorted(os.listdir(folder)) if _is_image(name)]
     return here + [path for one in _folders(folder) for path in _images(one)]
 
 
 def _common_size(paths: list[Path], count: int) -> tuple[int, int]:
-    """(width, height) of most images, if `count` images of that size are within the limits; otherwise RESIZED."""
+    """Return the (width, height) of most images if `count` such images fit the limits, and otherwise RESIZED."""
     from PIL import Image
 
     sizes: Counter[tuple[int, int]] = Counter()
@@ -97,7 +97,7 @@ def _common_size(paths: list[Path], count: int) -> tuple[int, int]:
         try:
             with Image.open(path) as image:
                 sizes[image.size[::-1] if image.getexif().get(_ORIENTATION, 1) >= 5 else image.size] += 1
-        except Exception:  # reported as a bad row when it is decoded
+        except Exception:  # `_rows` reports this file as a bad row.
             continue
     for (width, height), found in sizes.most_common(1):
         if 2 * found > sizes.total() and max(width, height) <= SIDE_MAX and count * width * height <= BYTES_MAX:
@@ -144,7 +144,7 @@ def _rows(folder: Path, files: list[tuple[str, Path]], size: tuple[int, int], nu
 
 
 def _gray(image: Image) -> Image:
-    """8-bit grayscale. Pillow's own conversion would clip deeper images and ignore transparency."""
+    """Convert to 8-bit grayscale. Pillow's own conversion would clip 16-bit images and ignore transparency."""
     from PIL import Image
 
     if image.mode.startswith(("I", "F")):

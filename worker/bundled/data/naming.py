@@ -1,8 +1,12 @@
-"""Which files of a folder are an image data set: MNIST and its relatives come under names and in folders of many kinds.
+"""Finds the files of an image data set in a directory, by their names.
 
-Owns names and places. What is known: `train-images-idx3-ubyte`, with a dot for a dash, in capitals, with .gz kept or
-lost, with the data set's name before it (`emnist-digits-train-...`, `qmnist-test-labels-idx2-int`), in a folder below
-(`MNIST/raw`, `gzip`). Must not know: what is in the files.
+It recognizes IDX names such as `train-images-idx3-ubyte` and their common variants:
+
+- dots instead of dashes, capital letters, and an optional .gz suffix
+- a prefix, as in `emnist-digits-train-...` or `qmnist-test-labels-idx2-int`
+- a subdirectory, such as `MNIST/raw` or `gzip`
+
+This module never opens the files.
 """
 
 from __future__ import annotations
@@ -21,9 +25,9 @@ FILES = {
     "held out": ("t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte"),
 }
 DEPTH_MAX = 3
-"""Folders below the one that was named: `data/MNIST/raw`."""
+"""How many directory levels are searched, enough for `data/MNIST/raw`."""
 ENTRIES_MAX = 10_000
-"""Files and folders that are looked at."""
+"""The search stops after this many files and directories."""
 SHOWN_MAX = 8
 FORMATS = (
     "pass digits, a .csv or .npz file, or a directory with train.csv, with IDX files such as MNIST's, or with one "
@@ -38,19 +42,19 @@ _NAME = re.compile(
     r"(?: ?\(\d+\))?(?:\.gz)?(?: ?\(\d+\))?",
     re.IGNORECASE,
 )
-"""In brackets: the number that a browser gives to a second download."""
+"""The name of an IDX file. A browser appends a number such as "(1)" to a repeated download."""
 _TRANSPOSED = "emnist"
-"""Its images are stored column by column."""
+"""EMNIST stores its images column by column."""
 
 
 @dataclass(slots=True)
 class FileSet:
-    """Files of one data set in one folder. `name`: what stands before `train` in their names, often nothing."""
+    """The files of one data set in one directory. `name` is the prefix of their names, which is often empty."""
 
     folder: Path
     name: str
     files: dict[tuple[str, str], Path] = field(default_factory=dict)
-    """By part and "images" or "labels"."""
+    """The paths, keyed by the split (one of PARTS) and "images" or "labels"."""
 
     @property
     def whole(self) -> bool:
@@ -62,17 +66,19 @@ class FileSet:
 
     @property
     def choice(self) -> str:
-        """What to give for a folder to get this one."""
+        """The value of `--data` that selects this data set."""
         return str(self.folder / self.name)
 
     def pair(self, part: str) -> tuple[Path, Path]:
-        """Images and labels."""
+        """Return the image file and the label file of a split."""
         return self.files[part, "images"], self.files[part, "labels"]
 
 
 def find(place: Path) -> FileSet:
-    """`place`: a folder, or a folder and the name of one of the data sets in it (`gzip/emnist-digits`). Raises
-    InvalidArgument, which names what was found and what is needed."""
+    """Find the IDX files at `place`, a directory that may be followed by a prefix (`gzip/emnist-digits`).
+
+    Raises InvalidArgument, which lists what was found and what is missing.
+    """
     try:
         return _chosen(place)
     except OSError as error:
@@ -82,7 +88,7 @@ def find(place: Path) -> FileSet:
 
 
 def split_of(name: str) -> tuple[str | None, str]:
-    """The split that a name mentions ("train", "test", "val" or None), and the lower-case name without that word."""
+    """Return the split in a name ("train", "test", "val" or None), and the lower-case name without that word."""
     name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
     match = _SPLIT.search(name)
     if match is None or match.lastgroup is None:
@@ -92,7 +98,7 @@ def split_of(name: str) -> tuple[str | None, str]:
 
 
 def pairs(paths: Iterable[Path]) -> list[tuple[Path, Path | None]]:
-    """Each training file or directory, with the test (or else validation) sibling whose name is otherwise equal."""
+    """Pair each training path with the test (or else validation) sibling whose name is otherwise equal."""
     named = {(path.parent, *split_of(path.name)): path for path in paths}
     return [
         (path, named.get((folder, "test", rest)) or named.get((folder, "val", rest)))
@@ -102,7 +108,7 @@ def pairs(paths: Iterable[Path]) -> list[tuple[Path, Path | None]]:
 
 
 def ambiguous(place: Path, choices: Iterable[object]) -> InvalidArgument:
-    """The error for a directory that holds several data sets."""
+    """Return the error for a directory that holds several data sets."""
     names = sorted(map(str, choices))
     more = ", ..." if len(names) > SHOWN_MAX else ""
     return InvalidArgument(
@@ -130,7 +136,7 @@ def _chosen(place: Path) -> FileSet:
     whole = [one for one in found if one.whole]
     if not whole:
         raise _incomplete(place, found, entries)
-    # The same files once more in a folder below, as some archives have them, are no second data set.
+    # Some archives repeat their files in a subdirectory, so only the data sets nearest to the top count.
     nearest = min(len(one.folder.parts) for one in whole)
     near = [one for one in whole if len(one.folder.parts) == nearest]
     plain = next((one for one in near if one.folder == folder and not one.name), None)
@@ -140,15 +146,15 @@ def _chosen(place: Path) -> FileSet:
 
 
 def below(folder: Path, depth: int) -> Iterable[Path]:
-    """Files, those of the folder itself first."""
-    os.listdir(folder)  # os.walk says nothing of what it may not read
+    """Yield the files up to `depth` levels below `folder`, starting with those in `folder` itself."""
+    os.listdir(folder)  # Raise if the directory is unreadable, which os.walk would ignore.
     seen = 0
     for at, folders, files in os.walk(folder, followlinks=True):
         folders[:] = sorted(one for one in folders if not one.startswith("."))
         if len(Path(at).relative_to(folder).parts) >= depth:
             folders.clear()
         for name in sorted(files):
-            if not name.startswith("."):  # macOS keeps a ._NAME beside each NAME in its archives
+            if not name.startswith("."):  # Archives from macOS contain a ._NAME file for each NAME.
                 yield Path(at, name)
         seen += len(files) + len(folders)
         if seen > ENTRIES_MAX:
@@ -163,10 +169,10 @@ def _sets(entries: Iterable[Path]) -> list[FileSet]:
             continue
         folder = path.parent
         if _NAME.fullmatch(folder.name):
-            folder = folder.parent  # unpacked each into a folder of its own name
+            folder = folder.parent  # Each file was unpacked into a directory with its own name.
         one = found.setdefault((folder, match["set"].lower()), FileSet(folder, match["set"]))
         part = PARTS[0] if match["part"].lower() == "train" else PARTS[1]
-        # Unpacked and packed beside each other: the shorter name is the unpacked one.
+        # If a file exists both compressed and uncompressed, prefer the uncompressed one, which has the shorter name.
         known = one.files.get((part, match["what"].lower()))
         if known is None or (len(path.parts), len(path.name)) < (len(known.parts), len(known.name)):
             one.files[part, match["what"].lower()] = path

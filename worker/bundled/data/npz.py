@@ -24,7 +24,7 @@ from paramserver.worker.errors import InvalidArgument
 
 ENDING = ".npz"
 FILES = (("train-imgs", "train-labels"), ("test-imgs", "test-labels"))
-"""How the names of files with one array end."""
+"""The name suffixes of the four files that hold one array each."""
 _ROLES = {
     "labels": {"y", "label", "labels", "target", "targets"},
     "images": {"x", "image", "images", "img", "imgs", "data", "pixels", "features", "inputs"},
@@ -35,7 +35,7 @@ _CHANNELS = (1, 3, 4)
 
 
 def read(path: Path, held_out: Path | None) -> list[Rows]:
-    """The training rows of `path`, and the held-out rows of either file. Raises InvalidArgument."""
+    """Return the training rows of `path`, and the held-out rows of either file. Raises InvalidArgument."""
     pairs = _pairs(path)
     places = [(path, names) for names in pairs]
     if held_out is not None and len(pairs) == 1:
@@ -44,13 +44,13 @@ def read(path: Path, held_out: Path | None) -> list[Rows]:
 
 
 def read_separate(prefix: Path) -> list[Rows]:
-    """The rows of four files whose names start with `prefix`. Raises InvalidArgument."""
+    """Return the rows of four files whose names start with `prefix`. Raises InvalidArgument."""
     files = [[prefix.with_name(f"{prefix.name}-{end}{ENDING}") for end in pair] for pair in FILES]
     return [_rows(images, "arr_0", labels, "arr_0") for images, labels in files]
 
 
 def separate(place: Path) -> Path | None:
-    """The common prefix of four files with one array each. `place` is their directory or that prefix."""
+    """Return the common prefix of four single-array files, or None. `place` is their directory or that prefix."""
     folder, name = (place, "*") if place.is_dir() else (place.parent, glob.escape(place.name))
     end = f"-{FILES[0][0]}{ENDING}"
     found = [one.with_name(one.name.removesuffix(end)) for one in sorted(folder.glob(name + end))]
@@ -60,10 +60,10 @@ def separate(place: Path) -> Path | None:
 
 
 def _pairs(path: Path) -> list[tuple[str, str]]:
-    """The names of the image and label arrays: those to train on, then those held out if there are any."""
+    """Return the names of the (image, label) arrays for training, followed by the held-out pair if there is one."""
     with _opened(path) as archive:
         names = [one.removesuffix(".npy") for one in archive.namelist() if one.endswith(".npy")]
-        if all(re.fullmatch(r"arr_\d", name) for name in names):  # np.savez without keywords
+        if all(re.fullmatch(r"arr_\d", name) for name in names):  # np.savez gives these names to positional arguments.
             labels = [name for name in names if math.prod(_header(archive, name)[0][1:]) == 1]
             images = [name for name in names if name not in labels]
             if len(images) == len(labels) in (1, 2):
@@ -99,7 +99,7 @@ def _rows(images_file: Path, images_name: str, labels_file: Path, labels_name: s
 
 
 def _images(array: Array, what: str) -> Array:
-    """A view of shape [n, height, width] or [n, height, width, 3]."""
+    """Return a view of shape [n, height, width] or [n, height, width, 3]."""
     images = array
     if array.ndim == 2 and (side := math.isqrt(array.shape[1])) ** 2 == array.shape[1]:
         images = array.reshape(len(array), side, side)
@@ -117,7 +117,7 @@ def _images(array: Array, what: str) -> Array:
 
 
 def _labels(array: Array, what: str) -> Array:
-    """One number or class name per image."""
+    """Return one number or class name per image."""
     if array.dtype.kind in "buifUS":
         if array.ndim == 1 or (array.ndim == 2 and 1 in array.shape):
             return np.char.decode(array.ravel(), errors="replace") if array.dtype.kind == "S" else array.ravel()

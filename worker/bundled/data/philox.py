@@ -1,8 +1,7 @@
-"""Random numbers by their place: Philox4x32-10 (Salmon et al. 2011) over many counters at once.
+"""Generates counter-based random numbers with a vectorized Philox4x32-10 (Salmon et al. 2011).
 
-A word is a function of (seed, domain, epoch, sample, index), computed without those before it, so it depends neither on
-the order of samples nor on who draws how many. Invariants: integer arithmetic only, the published algorithm: the same
-words on every machine and with every NumPy. Must not know: what they are drawn for.
+Each 32-bit word depends only on (seed, domain, epoch, sample, index), so the order of the draws does not matter. The
+code uses only integer arithmetic, and gives the same words on every machine and NumPy version.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _HIGH = np.uint64(32)
 
 
 def philox(counters: npt.NDArray[np.uint32], key: tuple[int, int]) -> WordArray:
-    """counters [4, n] to words [4, n]."""
+    """Map counters [4, n] to random words [4, n]."""
     first, second, third, fourth = counters.astype(np.uint64)
     for made in range(_ROUNDS):
         keys = [np.uint64((word + made * bump) & 0xFFFF_FFFF) for word, bump in zip(key, _BUMPS, strict=True)]
@@ -33,8 +32,11 @@ def philox(counters: npt.NDArray[np.uint32], key: tuple[int, int]) -> WordArray:
 def words(
     seed: int, domain: int, epochs: npt.NDArray[np.int64], samples: npt.NDArray[np.int64], count: int
 ) -> WordArray:
-    """[len(samples), count]: `count` words of each (epoch, sample). `seed` below 2^64, `domain` below 2^8 tells uses
-    of one seed apart, samples are below 2^32 and epochs below 2^56."""
+    """Return `count` random words for each (epoch, sample), with the shape [len(samples), count].
+
+    `domain` separates different uses of one seed. The limits are seed < 2^64, domain < 2^8, samples < 2^32 and epochs <
+    2^56.
+    """
     blocks = -(-count // 4)
     shape = (len(samples), blocks)
     counters = np.empty((4, *shape), np.uint32)
@@ -47,5 +49,5 @@ def words(
 
 
 def uniform(drawn: WordArray) -> npt.NDArray[np.float64]:
-    """Words as numbers in [0, 1)."""
+    """Convert random words to numbers in [0, 1)."""
     return drawn.astype(np.float64) * 2.0**-32

@@ -1,8 +1,7 @@
-"""Makes what the next steps need while this one is computed.
+"""Prepares the values for upcoming steps, such as batches, on a background thread.
 
-One thread makes values for steps first, first + 1, ... in this order, a bounded number ahead. Invariants: `get(step)`
-gives what `make(step)` gives, whatever the timing; what `make` raises is raised by `get` of that step; after `close`,
-which `with` calls on any way out, the thread is gone. Must not know: what is made.
+The thread calls `make` for consecutive steps, and stays a limited number of steps ahead. `get(step)` returns the result
+of `make(step)` or raises its exception, regardless of timing. The thread has exited when `close` returns.
 """
 
 from __future__ import annotations
@@ -16,14 +15,17 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 AHEAD = 4
-"""Values that wait to be taken or are being made, at most."""
+"""The maximum number of values that are ready or being prepared."""
 LOOK_S = 0.5
 """How often a waiting thread wakes to notice Ctrl-C (see worker/concurrency/event_loop.py)."""
 
 
 class Prefetch(Generic[T]):
-    """`with Prefetch(make, first, last) as values: values.get(first)`. For steps from first to last - 1; `get` by one
-    thread, in order."""
+    """Prefetches the values for the steps `first` to `last` - 1. One thread must call `get` for these steps in order.
+
+    with Prefetch(make, first, last) as values:
+        values.get(first)
+    """
 
     def __init__(self, make: Callable[[int], T], first: int, last: int, ahead: int = AHEAD) -> None:
         if ahead < 1:
@@ -37,7 +39,7 @@ class Prefetch(Generic[T]):
         self._thread.start()
 
     def get(self, step: int) -> T:
-        """Waits for it. Raises what `make` raised, ValueError for a step that is not the next one."""
+        """Wait for the value of `step`. Raises the exception of `make`, or ValueError if `step` is out of order."""
         with self._changed:
             if step != self._next or step >= self._last:
                 raise ValueError(f"step {step}: the next is {self._next}, the last {self._last - 1}")
@@ -55,7 +57,7 @@ class Prefetch(Generic[T]):
             return value
 
     def close(self) -> None:
-        """A second call does nothing. Waits for a `make` that is under way."""
+        """Stop the thread, and wait for a running `make` call to finish. A second call does nothing."""
         with self._changed:
             self._closed = True
             self._ready.clear()

@@ -14,7 +14,7 @@ _ENDINGS = (npz.ENDING, *tables.ENDINGS)
 
 
 def load(data: str, *, classes: int, bad_rows: OnBadRows) -> Dataset:
-    """Class names, and directories of images, determine the number of classes themselves. Raises InvalidArgument."""
+    """Load a data set. Class names and image directories override `classes`. Raises InvalidArgument."""
     if data == digits.NAME:
         if classes != digits.CLASSES:
             raise InvalidArgument(f"classes {classes}", f"the digits have {digits.CLASSES}")
@@ -46,7 +46,7 @@ def _load(path: Path, classes: int, bad_rows: OnBadRows) -> Dataset:
 
 
 def _search(path: Path, classes: int) -> tuple[list[Rows], int] | None:
-    """The rows and the number of classes of the data set in a directory without IDX files."""
+    """Return the rows and the number of classes of a data set that is not in IDX format, or None if there is none."""
     if (prefix := npz.separate(path)) is not None:
         return npz.read_separate(prefix), classes
     if not path.is_dir():

@@ -28,7 +28,7 @@ ENDINGS = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _LABEL_NAMES = ("label", "labels", "class", "target", "y", "digit", "category")
 _INDEX_NAME = re.compile(r"|unnamed: ?\d+|index|(image|img|row)?[ _]?id")
 _PIXEL_NAME = re.compile(r"(?P<prefix>\D*)(?P<first>\d+)(?:\D+(?P<second>\d+))?")
-"""pixel12, 12, or row and column as in 3x14."""
+"""Matches the name of a pixel column, such as pixel12, 12, or 3x14 for row 3 and column 14."""
 _COLUMNS_MIN = 4
 _VALUES_AT_ONCE = 1 << 15
 _HEADER_HINT = "add a header row such as label,pixel0,pixel1,..."
@@ -45,7 +45,7 @@ class _Columns:
 
 
 def read(path: Path, held_out: Path | None, classes: int) -> list[Rows]:
-    """The rows of `path`, and those of `held_out` if it has labels (Kaggle's test.csv has none).
+    """Return the rows of `path`, and those of `held_out` if it has labels (Kaggle's test.csv has none).
 
     Raises InvalidArgument.
     """
@@ -62,7 +62,7 @@ def read(path: Path, held_out: Path | None, classes: int) -> list[Rows]:
 
 
 def _read(path: Path, classes: int, label_first: bool | None) -> tuple[Rows | None, bool | None]:
-    """The rows, or None without labels; and for a file without a header, whether the label comes first."""
+    """Return the rows (None if they have no labels) and, for a file without a header, whether labels come first."""
     if (separator := delimited.regular_separator(path, _COLUMNS_MIN)) is None:
         raise InvalidArgument(
             f"data {path}: found no row of pixels", "expected one image per row, with a label and one column per pixel"
@@ -82,12 +82,12 @@ def _read(path: Path, classes: int, label_first: bool | None) -> tuple[Rows | No
 
 
 def _records(path: Path, separator: str, start: int = 0) -> Iterator[tuple[int, list[str]]]:
-    """Line number and cells of each row from line `start` on, without empty rows and trailing empty cells."""
+    """Yield the line number and cells of each non-empty row from line `start` on, without trailing empty cells."""
     return ((line, delimited.trimmed(cells)) for line, cells in delimited.rows(path, separator) if line >= start)
 
 
 def _first_row(path: Path, separator: str) -> tuple[int, list[str]]:
-    """The header, or else the first image. Rows above it are titles: they are much shorter and not mostly numbers."""
+    """Return the header, or else the first image row. Skip title rows, which are short and mostly not numbers."""
     sample = list(islice(_records(path, separator), delimited.SAMPLE_ROWS))
     if not sample:
         raise InvalidArgument(f"data {path}: all rows are empty", "check that this is the right file")
@@ -96,7 +96,7 @@ def _first_row(path: Path, separator: str) -> tuple[int, list[str]]:
     for line, cells in sample:
         if _is_header(cells) and 2 * sum(bool(cell.strip()) for cell in cells) > width:
             return line, cells
-        if _numbers(cells) >= _COLUMNS_MIN:  # it may be truncated: take the columns from a complete row
+        if _numbers(cells) >= _COLUMNS_MIN:  # This row may be truncated, so take the columns from a complete row.
             return line, next(cells for _, cells in sample if len(cells) == width)
     raise InvalidArgument(f"data {path}: found no row of pixels", "expected one column of numbers per pixel")
 
@@ -155,7 +155,10 @@ def _square(path: Path, pixels: int, hint: str) -> tuple[int, int]:
 
 
 def _label_is_first(path: Path, separator: str, start: int, count: int, classes: int) -> bool:
-    """Without a header: a label column holds class names or numbers and varies, unlike a pixel in a corner."""
+    """Return whether the first column, rather than the last, holds the labels in a file without a header.
+
+    A label column contains class names or class numbers and varies between rows. A corner pixel is nearly constant.
+    """
     ends = [(cells[0], cells[-1]) for _, cells in _records(path, separator, start) if len(cells) == count]
     plausible = []
     for column in zip(*ends, strict=True):
@@ -187,7 +190,7 @@ def _rows(path: Path, separator: str, start: int, columns: _Columns, header: lis
                 uneven.append(f"line {line}")
         elif (values := _pixels(pick(cells))) is not None:
             if header is not None and cells == header:
-                continue  # concatenated files whose columns are named by numbers
+                continue  # Concatenated files repeat the header, which may consist of numbers.
             pending.append(values)
             labels.append(cells[columns.label].strip())
             lines.append(f"line {line}")
@@ -215,7 +218,7 @@ def _pixels(cells: tuple[str, ...]) -> Array | None:
 
 
 def _block(pending: list[Array], image: tuple[int, int]) -> Array:
-    """Moves the pending rows into one array, with one byte per pixel if that loses nothing."""
+    """Move the pending rows into one array, with one byte per pixel if that loses nothing."""
     values = np.stack(pending).reshape(-1, *image)
     pending.clear()
     with np.errstate(invalid="ignore", over="ignore"):

@@ -1,11 +1,12 @@
-"""A convolutional network: three times 3 x 3 convolution and 2 x 2 pooling, a dense layer, softmax and cross-entropy,
-with its gradient written out.
+"""Implements a convolutional network with a hand-written backward pass, on NumPy or CuPy (the `xp` argument).
 
-    28 x 28, valid:  26 -> 13,  11 -> 5,  3 -> 1;   8 x 8, same:  8 -> 4,  4 -> 2,  2 -> 1
+The network has three stages of 3 x 3 convolution and 2 x 2 max pooling, two dense layers, and a softmax with
+cross-entropy loss. The side of the image shrinks as follows (convolution -> pooling):
 
-Owns names and shapes of its tensors, initial values, logits, loss and gradient. Invariants: a function of its
-arguments, of their type; the same calls give the same bits on the same machine and library. Runs on the `xp` it is
-given (NumPy or CuPy). Must not know: servers, data sets.
+    28 x 28, valid padding:  26 -> 13,  11 -> 5,  3 -> 1
+     8 x 8,  same padding:    8 -> 4,    4 -> 2,  2 -> 1
+
+Results have the dtype of the inputs. The same call gives bit-identical results on the same machine and library.
 """
 
 from __future__ import annotations
@@ -31,18 +32,21 @@ from paramserver.worker.bundled.training.layers import (
 )
 
 SIDE = 3
-"""Of the convolutions' windows."""
+"""The side length of the convolution kernels."""
 FILTERS = (32, 64, 128)
 UNITS = 128
-"""Of the dense layer before the last."""
+"""The number of units in the hidden dense layer."""
 Padding = Literal["valid", "same"]
 _INIT_DOMAIN = 0x636E_6E69_6E69_74  # "cnninit"
 
 
 @dataclass(frozen=True, slots=True)
 class _Convolved:
-    """What the gradient of one convolution needs. `shape` of its input; `rows`: its windows; `values` before pooling,
-    `largest` after it, `outputs` after bias and rectifier."""
+    """The intermediate values of one convolution stage, saved for the backward pass.
+
+    `shape` is the input's shape, and `rows` holds its windows. `values` is the result before pooling, `largest` after
+    pooling, and `outputs` after bias and ReLU.
+    """
 
     shape: tuple[int, int, int, int]
     rows: Array
@@ -52,11 +56,14 @@ class _Convolved:
 
 
 class Cnn:
-    """`image`: (height, width) of images with one channel. `padding`: "valid" shrinks by two with each convolution,
-    "same" keeps the size; None: "valid" where images are large enough for it (22 x 22).
-    Tensors: `conv<i>.weight` [3, 3, channels, filters[i]], `dense<i>.weight` [inputs, outputs], and a `.bias` of each.
+    """A convolutional network for single-channel images of size `image` (height, width).
 
-    Raises ValueError when the image is too small."""
+    With "valid" padding each convolution shrinks the image by two pixels, and with "same" it keeps the size. The
+    default is "valid" for images of at least 22 x 22. The constructor raises ValueError if the image is too small.
+
+    The tensors are `conv<i>.weight` [3, 3, channels, filters[i]], `dense<i>.weight` [inputs, outputs], and their
+    biases.
+    """
 
     def __init__(
         self,
@@ -99,7 +106,7 @@ class Cnn:
         return shapes
 
     def initial(self, seed: int) -> dict[str, npt.NDArray[np.float32]]:
-        """Host arrays: weights as `he_uniform`, biases zero."""
+        """Return the initial tensors as NumPy arrays, with He-uniform weights and zero biases."""
         values: dict[str, npt.NDArray[np.float32]] = {}
         for layer, (name, shape) in enumerate(self.shapes().items()):
             if name.endswith(".bias"):
@@ -116,8 +123,11 @@ class Cnn:
         scale: float = 1.0,
         into: GradientSink | None = None,
     ) -> tuple[Array, dict[str, Array]]:
-        """Mean cross-entropy over the batch (a scalar array), and the gradient of `scale` times it, by tensor.
-        images [n, height, width], labels [n] integers. Each tensor's goes to `into`, too, before the next is begun."""
+        """Return the mean cross-entropy of the batch, and the gradient of `scale` times that loss for each tensor.
+
+        `images` has the shape [n, height, width], and `labels` holds n integers. Each tensor's gradient is also stored
+        in `into` as soon as it is computed.
+        """
         xp = self._xp
         tape = self._convolve(weights, images)
         flat = self._flat(tape[-1].outputs)
@@ -129,7 +139,7 @@ class Cnn:
         for layer, inputs in ((1, hidden), (0, flat)):
             gradient[f"dense{layer}.weight"] = product(xp, inputs.T, upstream)
             gradient[f"dense{layer}.bias"] = total(upstream)
-            # Both inputs are zero exactly where the rectifier that made them was shut.
+            # Both inputs come from a ReLU, whose derivative is 0 exactly where its output is 0.
             upstream = product(xp, upstream, weights[f"dense{layer}.weight"].T) * (inputs > 0)
         upstream = upstream.reshape(tape[-1].outputs.shape)
         for layer in reversed(range(len(tape))):
@@ -137,7 +147,7 @@ class Cnn:
         return loss, gradient
 
     def logits(self, weights: Mapping[str, Array], images: Array) -> Array:
-        """[n, classes]; the largest is the most likely class."""
+        """Return the logits [n, classes]."""
         xp = self._xp
         flat = self._flat(self._convolve(weights, images)[-1].outputs)
         hidden = rectified(xp, dense(xp, flat, weights["dense0.weight"], weights["dense0.bias"]))
@@ -152,8 +162,8 @@ class Cnn:
             values = product(xp, rows, weights[f"conv{layer}.weight"].reshape(-1, filters))
             down, across = (size + 2 * self._margin - SIDE + 1 for size in inputs.shape[1:3])
             values = values.reshape(-1, down, across, filters)
-            # Bias and rectifier never change which value is the largest: after pooling they are a quarter of the work
-            # and give the same bits.
+            # Bias and ReLU do not change which value is the largest. Applying them after pooling gives bit-identical
+            # results with a quarter of the work.
             largest = pooled(xp, values)
             outputs = rectified(xp, largest + weights[f"conv{layer}.bias"])
             tape.append(_Convolved(inputs.shape, rows, values, largest, outputs))
@@ -168,7 +178,10 @@ class Cnn:
         upstream: Array,
         gradient: dict[str, Array],
     ) -> Array:
-        """Adds to `gradient`. `upstream` is that of pools, behind the rectifier; returned: of the layer below."""
+        """Store the gradients of one convolution stage in `gradient`, and return `upstream` for the stage below.
+
+        `upstream` is the gradient with respect to the pooled values, with the ReLU's derivative already applied.
+        """
         xp, made = self._xp, tape[layer]
         weight = weights[f"conv{layer}.weight"]
         filters = weight.shape[-1]

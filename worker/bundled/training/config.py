@@ -1,7 +1,6 @@
-"""The configuration of one rank of the bundled training loop: a `TrainConfig`.
+"""Defines `TrainConfig`, the settings for one rank of the bundled training loop.
 
-Owns its defaults and checks, and how the model's spec, the network and the data set are made from it. Must not know:
-how training goes on, command lines.
+The configuration validates itself, and builds the model's spec, the network and the data set.
 """
 
 from __future__ import annotations
@@ -35,19 +34,19 @@ EVALUATE_EVERY_MIN = 25
 
 @dataclass(frozen=True, kw_only=True)
 class TrainConfig:
-    """One rank's part in a run. All ranks of a run give the same values but `rank`, `device` and files."""
+    """The settings of one rank. All ranks of a run use the same values, except for `rank`, `device` and file paths."""
 
     servers: str
-    """host:port,host:port,..."""
+    """The server addresses, as "host:port,host:port,..."."""
     model_name: str = "digits"
     rank: int | None = 0
-    """None, with `elastic`: one that nobody holds."""
+    """This worker's rank. With `elastic` or the mode "asp", None takes any free rank."""
     ranks: int = 1
-    """Workers in the run; a step waits for all of them. With `elastic`: how many there can be at once."""
+    """The number of workers in the run. With `elastic`, it is the maximum number at any time."""
     elastic: bool = False
-    """Workers come and go, and a step waits for those that are there."""
+    """Whether workers may join and leave. A step then waits only for the current workers."""
     min_workers: int = 1
-    """With `elastic`: no step is made with fewer."""
+    """The minimum number of workers for a step, with `elastic`."""
     mode: str = "bsp"
     """One of MODES."""
     staleness: int = 3
@@ -55,45 +54,45 @@ class TrainConfig:
     steps: int = 400
     """The run ends when this rank has reached this step."""
     pace_ms: float = 0.0
-    """A wait before each step, as if the network were larger."""
+    """A pause before each step, which emulates a larger network."""
     batch: int = 64
-    """Images a rank and step."""
+    """The number of images per rank and step."""
     optimizer: OptimizerSpec = field(default_factory=lambda: parse_optimizer("adam"))
     seed: int = 1
-    """Of initial values and batches."""
+    """The random seed for the initial weights and the batches."""
     network: str = "mlp"
     """One of NETWORKS."""
     hidden: tuple[int, ...] = (128, 64)
-    """Units of the hidden layers of an mlp."""
+    """The sizes of the hidden layers of the "mlp" network."""
     data: str = digits.NAME
-    """"digits", or the path of a data set."""
+    """Either "digits" or the path of a data set."""
     classes: int = digits.CLASSES
     bad_rows: OnBadRows = "refuse"
-    """What to do with rows of the data that cannot be right."""
+    """Whether invalid rows in the data are an error or are skipped."""
     augmentation: Augmentation = USUAL
     precision: str = "fp32"
-    """One of PRECISIONS: how gradients are computed; weights and gradients of the model are float32 with either."""
+    """The precision of the computation, one of PRECISIONS. The model's weights and gradients are always float32."""
     block_bytes: int = 16 * 1024
-    """Small, so that a small model is spread over several groups."""
+    """The default is small, so that even a small model is spread over several groups."""
     log_codec: Codec = Codec.FP32
-    """Of the sums in the log; part of the model."""
+    """The encoding of the gradient sums in the servers' log. It is part of the model's spec."""
     codec: Codec | GradientCodec = Codec.FP32
-    """Of this rank's gradients on the way."""
+    """The encoding of the gradients that this rank sends."""
     weights_codec: Codec = Codec.FP32
-    """Of the weights that come back, with which the gradient is computed."""
+    """The encoding of the weights that this rank receives and computes its gradients with."""
     transport: str | None = None
-    """As `connect` takes it."""
+    """The `transport` argument of `connect`."""
     device: str = "auto"
     session_file: Path | None = None
-    """Where the session is kept; None: by cluster, model and rank in the user's state folder."""
+    """The session file. None selects a file for this cluster, model and rank in the user's state directory."""
     evaluate_every: int | None = None
-    """Steps between evaluations on the held-out images; None: once a data epoch, at least EVALUATE_EVERY_MIN steps."""
+    """The number of steps between evaluations. None means one epoch, but at least EVALUATE_EVERY_MIN steps."""
     connect_timeout_s: float = 30.0
     patience_s: float = 3600.0
     """How long to wait without progress before the run ends with DeadlineExceeded."""
 
     def validate(self) -> list[str]:
-        """All problems at once; empty when the run may start."""
+        """Return all problems with this configuration. The list is empty if it is valid."""
         problems = []
         try:
             parse_servers(self.servers)
@@ -140,7 +139,7 @@ class TrainConfig:
         return problems
 
     def spec(self) -> ModelSpec:
-        """Raises InvalidArgument when the data is not there, ValueError when its images are too small."""
+        """Return the model's spec. Raises InvalidArgument for missing data, and ValueError for too small images."""
         tensors = tuple(TensorSpec(name, shape) for name, shape in self.build().shapes().items())
         return ModelSpec(
             self.model_name,
@@ -152,13 +151,13 @@ class TrainConfig:
             mode=Mode.ELASTIC if self.elastic else MODES.get(self.mode, Mode.FIXED),
             staleness=self.staleness if self.mode == "ssp" and not self.elastic else 0,
             min_workers=self.min_workers,
-            # A step whose gradient float16 cannot hold is left out by all ranks together.
+            # If a gradient overflows float16, all ranks skip that step together.
             non_finite=NonFinite.SKIP if self.precision == "mixed" else NonFinite.REJECT,
         )
 
     def build(self, xp: Any = np) -> NeuralNetwork:
-        """Raises as `spec`."""
-        if self.data == digits.NAME:  # known without scikit-learn
+        """Build the network. Raises the same errors as `spec`."""
+        if self.data == digits.NAME:  # The shape of the digits is known without loading them.
             image, classes = (digits.SIDE, digits.SIDE), self.classes
         else:
             image, classes = self._dataset.image, self._dataset.classes
@@ -166,7 +165,7 @@ class TrainConfig:
         return Mixed(network, xp) if self.precision == "mixed" else network
 
     def load(self) -> Dataset:
-        """The data set, read once. Raises InvalidArgument."""
+        """Return the data set, which is read only once. Raises InvalidArgument."""
         return self._dataset
 
     @cached_property
@@ -174,7 +173,7 @@ class TrainConfig:
         return sources.load(self.data, classes=self.classes, bad_rows=self.bad_rows)
 
     def batches(self, data: Dataset, rank: int | None = None) -> Batches:
-        """Of that rank; None: of this one."""
+        """Return the batches of `rank`, which defaults to this configuration's rank."""
         return Batches(
             data,
             seed=self.seed,
@@ -186,8 +185,10 @@ class TrainConfig:
 
 
 def parse_optimizer(text: str, network: str = "mlp") -> OptimizerSpec:
-    """One of OPTIMIZERS, such as "adam", with a learning rate of one's own after a colon: "adam:0.002"; without one,
-    that of `network`. Raises ValueError."""
+    """Parse a name from OPTIMIZERS with an optional learning rate, such as "adam" or "adam:0.002".
+
+    The default learning rate depends on `network`. Raises ValueError.
+    """
     kind, colon, rate = text.partition(":")
     if kind not in OPTIMIZERS:
         raise ValueError(f"expected one of {', '.join(OPTIMIZERS)}, such as adam or adam:0.002")

@@ -1,9 +1,10 @@
-"""Convolution and pooling, forward and backward, on NumPy or CuPy. Images are [n, height, width, channels].
+"""Implements the forward and backward passes of convolution and max pooling, on NumPy or CuPy.
 
-A convolution is one matrix product over windows laid out as rows ("im2col"), and so is each half of its gradient: that
-costs side * side times the memory of its input, and is as fast as the library's matrix product. Invariants: results
-have the type of the operands and are a function of them; where windows overlap they are added in one order, so a GPU
-needs no atomic addition. Must not know: networks, weights by name.
+Images have the shape [n, height, width, channels]. A convolution and its two gradients are each one matrix product over
+windows laid out as rows ("im2col"). This takes side * side times the input's memory, but runs at BLAS speed.
+
+Results are deterministic and have the dtype of the operands. Overlapping windows are added in a fixed order, so a GPU
+needs no atomic addition.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ from __future__ import annotations
 from typing import Any
 
 Array = Any
-"""An array of the namespace in use."""
+"""A NumPy or CuPy array, depending on the module passed as `xp`."""
 
 
 def windows(xp: Any, images: Array, side: int, margin: int) -> Array:
-    """Every side x side window of images with `margin` rows and columns of zeros around them:
-    [n * h' * w', side * side * c], h' = h + 2 * margin - side + 1."""
+    """Return every side x side window of the images as a row, after padding them with `margin` zeros.
+
+    The result has the shape [n * h' * w', side * side * channels], where h' = height + 2 * margin - side + 1.
+    """
     count, height, width, channels = images.shape
     if margin:
         padded = xp.zeros((count, height + 2 * margin, width + 2 * margin, channels), dtype=images.dtype)
@@ -35,7 +38,7 @@ def windows(xp: Any, images: Array, side: int, margin: int) -> Array:
 
 
 def overlapped(xp: Any, rows: Array, shape: tuple[int, int, int, int], side: int, margin: int) -> Array:
-    """The sum of windows at their places: the transpose of `windows`, to images of `shape`."""
+    """Add each window back at its position, giving images of `shape`. This is the transpose of `windows`."""
     count, height, width, channels = shape
     down, across = height + 2 * margin - side + 1, width + 2 * margin - side + 1
     parts = rows.reshape(count, down, across, side, side, channels)
@@ -47,20 +50,22 @@ def overlapped(xp: Any, rows: Array, shape: tuple[int, int, int, int], side: int
 
 
 def _quarters(images: Array) -> list[tuple[slice, slice, slice]]:
-    """The four places of 2 x 2 pools; an odd last row or column is in none."""
+    """Return a slice for each of the four positions in a 2 x 2 pool. An odd last row or column is dropped."""
     height, width = images.shape[1] // 2 * 2, images.shape[2] // 2 * 2
     return [(slice(None), slice(top, height, 2), slice(left, width, 2)) for top in (0, 1) for left in (0, 1)]
 
 
 def pooled(xp: Any, images: Array) -> Array:
-    """The largest of each 2 x 2 pool: [n, h // 2, w // 2, c]."""
+    """Return the maximum of each 2 x 2 pool, with the shape [n, height // 2, width // 2, channels]."""
     first, second, third, fourth = (images[place] for place in _quarters(images))
     return xp.maximum(xp.maximum(first, second), xp.maximum(third, fourth))
 
 
 def unpooled(xp: Any, upstream: Array, images: Array, largest: Array) -> Array:
-    """The gradient by images, given that by pools and `largest` = pooled(images): all of it goes to the largest, to the
-    first of equals."""
+    """Compute the backward pass of `largest = pooled(images)`.
+
+    Each pool's gradient goes to its largest value, or to the first of several equal values.
+    """
     result = xp.zeros(images.shape, dtype=images.dtype)
     free = xp.ones(upstream.shape, dtype=bool)
     for place in _quarters(images):

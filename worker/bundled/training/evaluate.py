@@ -1,7 +1,6 @@
-"""How good weights are on images that were never trained on: loss, accuracy, and precision and recall by class.
+"""Evaluates a network on held-out images: loss, accuracy, and precision and recall per class.
 
-Invariants: all figures come from one pass and one table of counts; what cannot be said is None, never a number. Must
-not know: servers, where images come from.
+All values come from one pass over the images. An undefined value is None.
 """
 
 from __future__ import annotations
@@ -17,13 +16,16 @@ from paramserver.worker.bundled.training.layers import Array, cross_entropy
 from paramserver.worker.bundled.training.network import NeuralNetwork
 
 IMAGES_AT_ONCE = 256
-"""A bound on memory: windows of a convolution take nine times their input."""
+"""The batch size for evaluation. It limits memory, because a convolution's windows take nine times its input."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClassFigures:
-    """`precision`: share of the images taken for this class that are of it; None when none was taken for it.
-    `recall`: share of the images of this class that were taken for it; None when there are none."""
+    """The results for one class.
+
+    `images` counts the images with this label, and `taken` counts the images predicted as this class. `precision` is
+    None if `taken` is 0, and `recall` is None if `images` is 0.
+    """
 
     label: int
     precision: float | None
@@ -34,7 +36,7 @@ class ClassFigures:
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """`loss`: mean cross-entropy. `accuracy`: share of images whose most likely class is theirs."""
+    """The mean cross-entropy, the top-1 accuracy and the results per class."""
 
     loss: float
     accuracy: float
@@ -51,8 +53,11 @@ def evaluate(
     xp: Any = np,
     prepare: Callable[[Array], Array] = lambda images: images,
 ) -> Evaluation:
-    """images [n, height, width] and weights on the device of `xp`, labels [n] on the host; n at least 1.
-    `prepare` turns each slice of `images` into the network's input, so that all of them need not exist as floats."""
+    """Evaluate `weights` on at least one image.
+
+    `images` has the shape [n, height, width], and `labels` is a NumPy array [n]. `prepare` converts each slice of
+    `images` to the network's input on the device of `xp`, so the images need not all be held as floats.
+    """
     loss = 0.0
     counts = np.zeros((classes, classes), np.int64)
     for first in range(0, len(labels), IMAGES_AT_ONCE):
@@ -67,7 +72,7 @@ def evaluate(
 
 
 def figures(counts: npt.NDArray[np.int64]) -> tuple[ClassFigures, ...]:
-    """counts [classes, classes]: images by their class (rows) and the class they were taken for (columns)."""
+    """Return the results per class from a confusion matrix, whose rows are labels and columns are predictions."""
     found = []
     for label in range(len(counts)):
         right, images, taken = (int(n) for n in (counts[label, label], counts[label].sum(), counts[:, label].sum()))

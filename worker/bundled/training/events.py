@@ -1,4 +1,4 @@
-"""What the training loop says while it runs. Frozen values; whoever shows or records them decides how.
+"""Defines the events that the training loop reports to its `on_event` callback.
 
 Times are seconds of CLOCK_MONOTONIC (`time.monotonic()`), which all processes of a machine share.
 """
@@ -14,8 +14,10 @@ from paramserver.worker.bundled.training.evaluate import Evaluation
 
 @dataclass(frozen=True, slots=True)
 class DataLoaded:
-    """The images are in memory. `image`: (height, width). `digest`: equal ones are the same data. `bad_rows`: what was
-    left out, a line each."""
+    """The data set was loaded.
+
+    `image` is (height, width), `digest` identifies the data, and `bad_rows` describes the skipped rows.
+    """
 
     time_s: float
     name: str
@@ -29,7 +31,10 @@ class DataLoaded:
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """`nodes`: node -> address. `device`: "numpy" or "cupy"; `hardware` names it."""
+    """The client has connected.
+
+    `nodes` maps each node to its address. `device` is "numpy" or "cupy", and `hardware` describes that device.
+    """
 
     time_s: float
     cluster: str
@@ -41,8 +46,11 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """The rank is held. `first_step`: m of S7 restarted-rank; above 0 after a restart. `parameters` in float32
-    values."""
+    """The worker has acquired its rank.
+
+    `first_step` is the step at which it starts, which is above 0 after a restart (S7 restarted-rank). `parameters` is
+    the number of float32 values in the model.
+    """
 
     time_s: float
     rank: int
@@ -55,8 +63,10 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class StepDone:
-    """Every block of `step` is applied and its new weights are here. `loss` is that of this rank's batch, before the
-    step; accuracy and loss on held-out images are None where they were not computed."""
+    """Every block of `step` was applied, and the new weights have arrived.
+
+    `loss` is the loss of this rank's batch before the step. The held-out values are None if no evaluation ran.
+    """
 
     time_s: float
     step: int
@@ -67,7 +77,10 @@ class StepDone:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """Nothing has come for `waited_s`. It goes on by itself; said once a reason, and again every REMIND_S."""
+    """Training has made no progress for `waited_s` seconds, and will resume automatically.
+
+    The event is sent when the reason changes, and repeated every `train.REMIND_S` seconds.
+    """
 
     time_s: float
     step: int
@@ -77,7 +90,7 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """After a `Waiting`: it goes on."""
+    """Training has resumed after a `Waiting` event."""
 
     time_s: float
     step: int
@@ -86,8 +99,10 @@ class Resumed:
 
 @dataclass(frozen=True, slots=True)
 class LeaderChanged:
-    """Group 0 is the catalogue. `node` 0: known by its address only. `first`: no change, only the first that was heard
-    of this group."""
+    """A group has a new leader. Group 0 is the metadata group.
+
+    `node` is 0 if only the leader's address is known. `first` is true for the first leader that this worker learns of.
+    """
 
     time_s: float
     group: int
@@ -99,8 +114,11 @@ class LeaderChanged:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """`digest`: xxh3-128 of the final weights. `bit_identical_claimed`: gradients are a function of (weights, data,
-    seed, step, rank) on this device, so a run with faults ends with the same digest."""
+    """Training has finished. `digest` is the xxh3-128 digest of the final weights.
+
+    `bit_identical_claimed` is true if training is deterministic with this device and mode. A run with faults then ends
+    with the same digest as a run without them.
+    """
 
     time_s: float
     step: int

@@ -1,8 +1,7 @@
-"""Dense layers and the loss at the end, forward and backward, on NumPy or CuPy.
+"""Implements dense layers, the cross-entropy loss and weight initialization, on NumPy or CuPy.
 
-Invariants: results have the type of the operands and are a function of them; the loss and its exponents are computed in
-at least float32. Only what both libraries have is used, and Python's own scalars, which leave float16 what it is. Must
-not know: networks, weights by name.
+Results are deterministic and have the dtype of the operands, except that the loss is computed in at least float32.
+Constants are Python scalars, because these do not promote float16 arrays to a wider type.
 """
 
 from __future__ import annotations
@@ -13,22 +12,21 @@ import numpy as np
 import numpy.typing as npt
 
 Array = Any
-"""An array of the namespace in use."""
+"""A NumPy or CuPy array, depending on the module passed as `xp`."""
 
-
-# Initial weights: uniform in ± sqrt(6 / inputs) (He et al. 2015).
-#
-# Invariants: a function of its arguments; drawn from raw Philox words, which no NumPy release may change; layers and
-# networks draw from streams of their own. Must not know: networks.
 
 _WORD = (1 << 64) - 1
 
 
 def he_uniform(domain: int, seed: int, layer: int, shape: tuple[int, ...], inputs: int) -> npt.NDArray[np.float32]:
-    """Values of `shape` for a layer whose every output sums over `inputs` values. `domain` names the network."""
+    """Return initial weights that are uniform in ± sqrt(6 / inputs) (He et al. 2015).
+
+    `inputs` is the layer's fan-in, and `domain` identifies the network. Each network and layer has its own stream of
+    raw Philox words, which are the same in every NumPy release.
+    """
     count = int(np.prod(shape))
     key = np.array([seed & _WORD, domain], dtype=np.uint64)
-    # The counter's low word counts blocks of output; the layer takes a word of its own, so no two streams overlap.
+    # Philox increments the counter's first word. The layer goes into the second word, so no two streams overlap.
     counter = np.array([0, layer, 0, 0], dtype=np.uint64)
     raw = np.asarray(np.random.Philox(key=key, counter=counter).random_raw(count), dtype=np.uint64)
     uniform = (raw >> np.uint64(11)).astype(np.float64) * 2.0**-53
@@ -37,13 +35,13 @@ def he_uniform(domain: int, seed: int, layer: int, shape: tuple[int, ...], input
 
 
 class GradientSink(Protocol):
-    """Takes gradients by tensor name as they are made: such as `paramserver.worker.api.link.Link`."""
+    """Receives each tensor's gradient as soon as it is computed. `paramserver.worker.api.link.Link` is an example."""
 
     def __setitem__(self, name: str, gradient: Array) -> None: ...
 
 
 class NamedGradients(dict[str, Array]):
-    """By tensor name. What is set is handed on to `into` at once."""
+    """A dict of gradients by tensor name, which also forwards each assignment to `into` immediately."""
 
     def __init__(self, into: GradientSink | None = None) -> None:
         super().__init__()
@@ -56,15 +54,18 @@ class NamedGradients(dict[str, Array]):
 
 
 def product(xp: Any, left: Array, right: Array) -> Array:
-    """left [m, k] times right [k, n]. In float16 sums are float32 and rounded once, as a GPU's matrix units do:
-    cuBLAS by itself, NumPy (which has no BLAS for float16) by way of float32."""
+    """Return the matrix product of `left` [m, k] and `right` [k, n].
+
+    float16 operands are accumulated in float32 and rounded once. cuBLAS does that automatically. NumPy has no float16
+    BLAS, so its operands are converted to float32.
+    """
     if xp is np and left.dtype == np.float16:
         return (left.astype(np.float32) @ right.astype(np.float32)).astype(np.float16)
     return left @ right
 
 
 def dense(xp: Any, inputs: Array, weight: Array, bias: Array) -> Array:
-    """inputs [n, k], weight [k, m], bias [m]: [n, m]."""
+    """Return inputs [n, k] @ weight [k, m] + bias [m]."""
     return product(xp, inputs, weight) + bias
 
 
@@ -73,7 +74,7 @@ def rectified(xp: Any, values: Array) -> Array:
 
 
 def total(values: Array) -> Array:
-    """Sums over all axes but the last; of float16 in float32, rounded once."""
+    """Sum over all axes but the last. float16 values are accumulated in float32 and rounded once."""
     rows = values.reshape(-1, values.shape[-1])
     if rows.dtype == np.float16:
         return rows.sum(axis=0, dtype=np.float32).astype(np.float16)
@@ -81,8 +82,10 @@ def total(values: Array) -> Array:
 
 
 def cross_entropy(xp: Any, logits: Array, labels: Array) -> tuple[Array, Array]:
-    """Of a softmax. logits [n, classes], labels [n] integers: each row's loss [n] and its probabilities [n, classes],
-    in float32 where logits are float16."""
+    """Return each row's softmax cross-entropy [n] and its probabilities [n, classes].
+
+    `logits` has the shape [n, classes], and `labels` holds n integers. float16 logits give float32 results.
+    """
     if logits.dtype == np.float16:
         logits = logits.astype(np.float32)
     shifted = logits - logits.max(axis=1, keepdims=True)
@@ -93,7 +96,7 @@ def cross_entropy(xp: Any, logits: Array, labels: Array) -> tuple[Array, Array]:
 
 
 def mean_cross_entropy(xp: Any, logits: Array, labels: Array, scale: float = 1.0) -> tuple[Array, Array]:
-    """The mean loss (a scalar array), and the gradient of `scale` times it by logits, of the logits' type."""
+    """Return the mean loss, and the gradient of `scale` times that loss with respect to the logits."""
     count = logits.shape[0]
     losses, upstream = cross_entropy(xp, logits, labels)
     upstream[xp.arange(count), labels] -= 1.0

@@ -1,11 +1,12 @@
-"""Mixed precision: a network computed in float16, from float32 weights to a float32 gradient.
+"""Implements mixed precision, which computes a network in float16 but keeps weights and gradients in float32.
 
-The loss is scaled up so that small gradients do not vanish in float16, and the gradient scaled down again in float32.
-The scale is sought anew in each step: from `SCALES[0]` down until no value is infinite. So nothing is remembered from
-step to step, the gradient stays a function of (weights, batch), and a worker that was restarted computes the same bits.
-All scales are powers of two: where nothing overflows or vanishes, the scale leaves no trace in the bits. A gradient
-that is infinite with the smallest scale is given as it is: what becomes of it is the model's policy. Must not know:
-servers.
+The loss is scaled up so that small gradients do not underflow in float16, and the gradient is scaled down in float32.
+Each step tries SCALES from the largest down until the gradient is finite. For example, an activation gradient of 100
+overflows with the scale 4096, but fits with 512. No state is kept between steps, so a restarted worker computes a
+bit-identical gradient.
+
+The scales are powers of two, so they do not affect rounding unless a value overflows or underflows. A gradient that is
+not finite even with the smallest scale is returned as it is, and the model's `non_finite` policy applies.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ SCALES = tuple(2.0**power for power in (12, 9, 6, 3, 0))
 
 
 def _quiet() -> Any:
-    """Values beyond float16 are looked for, so NumPy need not warn of them; a GPU never does."""
+    """Suppress NumPy's overflow warnings, because the caller checks for overflow itself."""
     return np.errstate(over="ignore", invalid="ignore")
 
 
 class Mixed:
-    """A `NeuralNetwork` around another."""
+    """Wraps a `NeuralNetwork` so that it computes in float16."""
 
     def __init__(self, inner: NeuralNetwork, xp: Any = np) -> None:
         self._inner = inner
@@ -65,7 +66,7 @@ class Mixed:
             return self._inner.logits(self._halves(weights), images.astype(np.float16)).astype(np.float32)
 
     def _finite(self, gradient: Mapping[str, Array]) -> bool:
-        """The host waits for the device once, however many tensors there are."""
+        """Return whether all values are finite. This synchronizes with the device only once for all tensors."""
         finite = self._xp.ones((), dtype=bool)
         for array in gradient.values():
             finite = finite & self._xp.isfinite(array).all()

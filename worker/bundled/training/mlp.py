@@ -1,8 +1,7 @@
-"""A multi-layer perceptron: rectified linear layers, softmax and cross-entropy, with its gradient written out.
+"""Implements a multi-layer perceptron with a hand-written backward pass, on NumPy or CuPy (the `xp` argument).
 
-Owns names and shapes of its tensors, initial values, logits, loss and gradient. Invariants: a function of its
-arguments, of their type; the same calls give the same bits on the same machine and library. Runs on the `xp` it is
-given (NumPy or CuPy). Must not know: servers, data sets.
+The network has ReLU layers and a softmax with cross-entropy loss. Results have the dtype of the inputs. The same call
+gives bit-identical results on the same machine and library.
 """
 
 from __future__ import annotations
@@ -29,8 +28,10 @@ _INIT_DOMAIN = 0x6D6C_7069_6E69_74  # "mlpinit"
 
 
 class Mlp:
-    """`sizes`: units by layer, inputs first and classes last, such as (64, 128, 64, 10).
-    Tensors: `layer<i>.weight` [sizes[i], sizes[i+1]] and `layer<i>.bias` [sizes[i+1]]."""
+    """A perceptron whose `sizes` list the units of each layer from inputs to classes, such as (64, 128, 64, 10).
+
+    The tensors are `layer<i>.weight` [sizes[i], sizes[i+1]] and `layer<i>.bias` [sizes[i+1]].
+    """
 
     def __init__(self, sizes: Sequence[int], xp: Any = np) -> None:
         self.sizes = tuple(sizes)
@@ -45,7 +46,7 @@ class Mlp:
         return shapes
 
     def initial(self, seed: int) -> dict[str, npt.NDArray[np.float32]]:
-        """Host arrays: weights as `he_uniform`, biases zero."""
+        """Return the initial tensors as NumPy arrays, with He-uniform weights and zero biases."""
         values: dict[str, npt.NDArray[np.float32]] = {}
         for layer in range(self.layers):
             inputs, outputs = self.sizes[layer], self.sizes[layer + 1]
@@ -61,9 +62,11 @@ class Mlp:
         scale: float = 1.0,
         into: GradientSink | None = None,
     ) -> tuple[Array, dict[str, Array]]:
-        """Mean cross-entropy over the batch (a scalar array), and the gradient of `scale` times it, by tensor.
-        images [n, ...] of sizes[0] values each, labels [n] integers. Each tensor's goes to `into`, too, before the next
-        is begun."""
+        """Return the mean cross-entropy of the batch, and the gradient of `scale` times that loss for each tensor.
+
+        `images` holds n images of sizes[0] values each, and `labels` holds n integers. Each tensor's gradient is also
+        stored in `into` as soon as it is computed.
+        """
         xp = self._xp
         inputs = self._inputs(weights, images)
         logits = self._affine(weights, self.layers - 1, inputs[-1])
@@ -73,16 +76,16 @@ class Mlp:
             gradient[weight_name(layer)] = product(xp, inputs[layer].T, upstream)
             gradient[bias_name(layer)] = total(upstream)
             if layer > 0:
-                # The input of this layer is zero exactly where the rectifier below was shut.
+                # This layer's input comes from a ReLU, whose derivative is 0 exactly where its output is 0.
                 upstream = product(xp, upstream, weights[weight_name(layer)].T) * (inputs[layer] > 0)
         return loss, gradient
 
     def logits(self, weights: Mapping[str, Array], images: Array) -> Array:
-        """[n, classes]; the largest is the most likely class."""
+        """Return the logits [n, classes]."""
         return self._affine(weights, self.layers - 1, self._inputs(weights, images)[-1])
 
     def _inputs(self, weights: Mapping[str, Array], images: Array) -> list[Array]:
-        """Of each layer."""
+        """Run the forward pass, and return the input of each layer."""
         inputs = [images.reshape(images.shape[0], -1)]
         for layer in range(self.layers - 1):
             inputs.append(rectified(self._xp, self._affine(weights, layer, inputs[-1])))

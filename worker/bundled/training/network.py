@@ -1,7 +1,4 @@
-"""What the training loop asks of a network, and networks by name.
-
-Must not know: servers, data sets.
-"""
+"""Defines the interface between the training loop and a network, and builds the bundled networks by name."""
 
 from __future__ import annotations
 
@@ -19,12 +16,12 @@ NETWORKS = ("mlp", "cnn")
 
 
 class NeuralNetwork(Protocol):
-    """Weights and gradients go by tensor name; images are [n, height, width], labels [n] integers."""
+    """A classifier for images [n, height, width] with integer labels [n]. Tensors are keyed by name."""
 
     def shapes(self) -> dict[str, tuple[int, ...]]: ...
 
     def initial(self, seed: int) -> dict[str, npt.NDArray[np.float32]]:
-        """Host arrays; a function of `seed`."""
+        """Return the initial tensors as NumPy arrays. They depend only on `seed`."""
         ...
 
     def loss_and_gradient(
@@ -35,17 +32,19 @@ class NeuralNetwork(Protocol):
         scale: float = 1.0,
         into: GradientSink | None = None,
     ) -> tuple[Array, dict[str, Array]]:
-        """The mean loss, unscaled, and the gradient of `scale` times it; `into` gets each tensor's, too, as soon as it
-        is final."""
+        """Return the unscaled mean loss, and the gradient of `scale` times that loss for each tensor.
+
+        Each tensor's gradient is also stored in `into` as soon as it is final.
+        """
         ...
 
     def logits(self, weights: Mapping[str, Array], images: Array) -> Array:
-        """[n, classes]"""
+        """Return the logits [n, classes]."""
         ...
 
 
 def build(name: str, image: tuple[int, int], classes: int, hidden: tuple[int, ...], xp: Any = np) -> NeuralNetwork:
-    """`hidden`: units of the layers of an mlp. Raises ValueError for an unknown name or an image that is too small."""
+    """Build a network. `hidden` applies only to "mlp". Raises ValueError for an unknown name or too small images."""
     if name == "mlp":
         return Mlp((image[0] * image[1], *hidden, classes), xp)
     if name == "cnn":

@@ -1,11 +1,12 @@
-"""The bundled training loop: a network on a data set of images, one rank of a run.
+"""Runs one rank of the bundled training loop, which trains a network on a data set of images.
 
     train(TrainConfig(servers="127.0.0.1:7101", rank=0, ranks=2), on_event=print)
 
-Owns the order of a rank's work: pull version m, compute the gradient of step m, push it, go on with the weights that
-come back; batches are made ahead on a thread. Invariants: the gradient is a function of (weights, data, seed, step,
-rank), so a rank that was killed computes the same one again; an outage never ends a run: the loop says why
-it waits, in bounded calls, and goes on by itself. Must not know: how events are shown.
+The rank pulls the weights once. In each step it then computes a gradient, pushes it, and receives the new weights. A
+background thread prepares the batches.
+
+A gradient depends only on (weights, data, seed, step, rank), so a restarted rank computes the same gradient again.
+During an outage, the loop reports why it is waiting and retries for up to `patience_s`.
 """
 
 from __future__ import annotations
@@ -49,16 +50,20 @@ from paramserver.worker.types.tensors import Tensors
 T = TypeVar("T")
 
 ATTEMPT_S = 5.0
-"""Budget of one call to open the model; repeated until `patience_s`."""
+"""The timeout of one call. A call that times out is retried until `patience_s` has passed."""
 REPORT_S = 1.0
-"""After so long without progress, say why."""
+"""The time without progress after which the loop reports why it is waiting."""
 REMIND_S = 10.0
 """How often to repeat the same reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainResult:
-    """`first_step`: where this process took up. `digest` of the final weights; `evaluation` on the held-out images."""
+    """The result of one rank.
+
+    `first_step` is the step at which this process started. `digest` identifies the final weights, and `evaluation`
+    measures them on the held-out images.
+    """
 
     first_step: int
     step: int
@@ -73,8 +78,11 @@ class TrainResult:
 
 
 def train(config: TrainConfig, on_event: OnEvent = lambda _: None) -> TrainResult:
-    """Run this rank to the end. Raises InvalidArgument (all problems of the configuration), and what connect, model and
-    push_pull raise; DeadlineExceeded only after `patience_s` without progress. `on_event` is called on this thread."""
+    """Train this rank to the last step, and call `on_event` on the calling thread for each event.
+
+    Raises InvalidArgument for an invalid configuration, and DeadlineExceeded after `patience_s` without progress. Other
+    errors of `connect`, `Client.model` and `Model.push_pull` propagate.
+    """
     if problems := config.validate():
         raise InvalidArgument(listed(problems))
     keep_memory()
@@ -129,7 +137,8 @@ class _Run:
                     try:
                         return self._train(client, model)
                     except RankTaken:
-                        # This one stood still for longer than its lease, and a new worker has its rank.
+                        # This worker stalled until its lease expired, and another worker took its rank. If any rank
+                        # will do, join again.
                         if config.rank is not None:
                             raise
 
@@ -178,7 +187,7 @@ class _Run:
             made = first_step
             while (step := model.step) < config.steps:
                 for _ in range(made, step):
-                    ahead.get(made)  # steps that were made without this worker
+                    ahead.get(made)  # Discard the batches of steps that ran without this worker.
                     made += 1
                 if config.pace_ms:
                     time.sleep(config.pace_ms / 1000)
@@ -187,7 +196,7 @@ class _Run:
                 _Patience(self, step).future(model, future)
                 done_s = time.monotonic()
                 link.load()
-                last = model.step >= config.steps  # also if the last steps were made without this worker
+                last = model.step >= config.steps  # The last steps may have run without this worker.
                 found = self._evaluate(link) if last or (step + 1) % self._evaluate_every == 0 else None
                 self._emit(
                     StepDone(done_s, step, loss, found.accuracy if found else None, found.loss if found else None)
@@ -201,8 +210,10 @@ class _Run:
         return TrainResult(first_step, model.step, found, ended.digest, ended.time_s - began, claimed)
 
     def _push(self, link: Link, batch: ImageBatch, step: int) -> tuple[float, Future[Tensors]]:
-        """Compute this rank's gradient, begin to push it, and return the loss. If the device runs out of memory, unused
-        memory is freed and the gradient computed once more; nothing of the step was sent then."""
+        """Compute this rank's gradient and start pushing it. Return the loss and the future of the step.
+
+        If the device runs out of memory, free its unused memory and retry once. Nothing has been sent at that point.
+        """
         try:
             loss = self._gradient(link, batch)
         except DeviceOutOfMemory:
@@ -212,7 +223,7 @@ class _Run:
         return loss, link.push_pull(step=step, timeout=min(self._config.patience_s, ATTEMPT_S))
 
     def _gradient(self, link: Link, batch: ImageBatch) -> float:
-        """It goes to `link` tensor by tensor, and is copied to the host while the rest is computed."""
+        """Compute the gradient and return the loss. `link` copies finished tensors to the host meanwhile."""
         device = self._device
         with device.guarded("computing a gradient"):
             images, labels = device.from_host(batch.images), device.from_host(batch.labels)
@@ -237,7 +248,7 @@ class _Run:
             if self._leaders.get(group) != (route.address, route.term):
                 first = group not in self._leaders
                 self._leaders[group] = (route.address, route.term)
-                # Where a refusal named the leader only its address is known.
+                # If the client learned of the leader from a redirect, it knows only the leader's address.
                 node = route.node or next((one for one, at in client.nodes.items() if at == route.address), 0)
                 self._emit(LeaderChanged(time.monotonic(), group, node, route.address, route.term, first))
 
@@ -254,7 +265,7 @@ class _Patience:
         self._absent: list[int] = []
 
     def calls(self, call: Callable[[], T]) -> T:
-        """The result of `call`, made again for as long as it ends with DeadlineExceeded."""
+        """Return the result of `call`, and retry it whenever it raises DeadlineExceeded."""
         while True:
             try:
                 result = call()
@@ -265,11 +276,11 @@ class _Patience:
                 return result
 
     def future(self, model: Model, future: Future[Tensors]) -> Tensors:
-        """The result of a step, however long it takes, up to `patience_s`."""
+        """Wait for the result of a step, for up to `patience_s`."""
         late = False
         while True:
             try:
-                # Half the time, because then group 0 is asked which ranks are missing, and its answer takes a moment.
+                # The first timeout asks the servers which ranks are missing, and the second reports their response.
                 result = future.result(timeout=REPORT_S / 2)
             except DeadlineExceeded as error:
                 if future.done():
@@ -286,7 +297,8 @@ class _Patience:
         now = time.monotonic()
         if now - self._began > self._run._config.patience_s:
             raise error
-        why = (error.why or error.cause).replace(f" ({ABSENT_HINT})", "")  # it is asked here already
+        # Remove the hint to look for absent ranks, because this class has already done that.
+        why = (error.why or error.cause).replace(f" ({ABSENT_HINT})", "")
         why = f"{remark}; {why}" if remark else why
         if self._said is not None and self._said[0] == why and now - self._said[1] < REMIND_S:
             return
@@ -294,7 +306,10 @@ class _Patience:
         self._run._emit(Waiting(now, self._step, why, now - self._began))
 
     def _absent_ranks(self, model: Model) -> str:
-        """Missing ranks, the usual reason why a step is not completed, as group 0 said last. Does not wait for it."""
+        """Describe the missing ranks, which are the usual cause of a stalled step.
+
+        This uses the previous response of the metadata group, and sends a new request without waiting for it.
+        """
         if self._asked is None or self._asked.done():
             if self._asked is not None:
                 self._absent = [] if self._asked.exception() is not None else self._asked.result()
